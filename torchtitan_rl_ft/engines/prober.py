@@ -228,8 +228,8 @@ class _Check:
             return self._silent()
         except EngineRefused as e:
             return "" if e.status == 429 or QUEUE_FULL in e.message else str(e)
-        # Any other error, such as a malformed answer, counts as a failed probe.
         except Exception as e:
+            # Any other error, such as a malformed answer, counts as a failed probe.
             return str(e) or type(e).__name__
         return ""
 

@@ -1,8 +1,13 @@
-"""The faults of a run, one record each. Every view takes its count from here.
+"""Turns a run's events into one record per fault. All counts, reports and alerts use these records.
 
-One fault causes several events: its injection, a failed install, a failed probe, an exit. They
-join one record until the process is replaced or works again. The processes of a lost node share a
-record. A drain is no fault, nor is a suspicion that was cleared.
+One fault causes several events: perhaps its injection, then a failed install, a failed probe, and
+an exit. These events join the same record until the process is replaced or works again. All
+processes of a lost node share one record. A drained node is not a fault, nor is a suspicion that
+was cleared.
+
+There are two kinds of fault. A process that fails has an *outage* (outages.py), and its fault is
+over when that ends. A part that keeps running but is wrong or slow has a *symptom*, and a guard's
+verdicts open and close its fault.
 """
 
 from __future__ import annotations
@@ -23,32 +28,52 @@ from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host.terminal import duration
 
 SIGNAL_S = 5.0
-"""A scheduler may signal every process this long before the job reports that it stops."""
+"""An exit up to this long before the job reports that it is stopping does not count as a fault. A
+cluster scheduler may signal all processes at once, and some exit before the job has reacted."""
 
 _STORAGE = ("storage", ("storage",))
+"""The key of a storage failure in `Faults._lasting`."""
 
 
 @dataclass(eq=False)
 class FaultRecord:
-    number: int  # from 1, over all run segments
-    role: str  # "node" for a lost node
+    """One fault: what failed, why, and whether it has recovered."""
+
+    number: int
+    """The fault's position among all faults of the run, from 1. It continues across resumes."""
+    role: str
+    """The kind of part that failed, such as "trainer" or "engine". It is "node" for a lost node."""
     parts: list[str]
     cause: str
     mono_s: float
     wall_s: float
-    step: int  # that was being trained
+    step: int
+    """The step that was being trained when the fault occurred."""
     nodes: tuple[str, ...] = ()
-    symptom: str = ""  # an `ev.Symptom`, if a guard has found it
+    symptom: str = ""
+    """The `ev.Symptom` that a guard has found, or "" for a process that crashed or hung."""
     verdict: str = ""
-    lost_s: float = 0.0  # as reported with the symptom; a restart costs an outage besides
+    lost_s: float = 0.0
+    """The lost time that the guard has reported with the symptom. The time of a restart is not
+    included, because its outage counts that."""
     injected: bool = False
-    noticed: bool = True  # False if only its injection was reported
-    excused: bool = False  # the job was stopping, or its input was refused
-    rewound: bool = False  # the run lost steps, back to a checkpoint or the initial weights
-    ended: set[str] = field(default_factory=set)  # processes that have exited
-    down: set[str] = field(default_factory=set)  # parts that do not work yet
+    noticed: bool = True
+    """Whether the job has detected the fault. It is False while the only event is the fault's
+    injection."""
+    excused: bool = False
+    """Whether the record is left out of the counts, because the job was stopping anyway or had
+    refused its input."""
+    rewound: bool = False
+    """Whether the fault made the run lose steps and go back to a checkpoint or to the initial
+    weights."""
+    ended: set[str] = field(default_factory=set)
+    """The names of the processes that have exited in this fault."""
+    down: set[str] = field(default_factory=set)
+    """The names of the parts that do not work again yet. The fault is recovered once this is empty.
+    """
 
     def line(self) -> str:
+        """Describe the fault in one line for the console and reports."""
         if self.role == "node":
             return f"{self.cause} ({', '.join(self.parts)})"
         who = ev.name_parts(self.parts, self.verdict) + on_nodes(self.nodes)
@@ -64,30 +89,48 @@ class FaultRecord:
 
 
 class Faults:
-    """The part of the run model that records faults. It lists at most `limit`, and counts all.
-    Give each event to `outages` first."""
+    """The part of the run model that keeps the fault records.
+
+    Give each event to `outages` first, and then to `add`. Only the newest `limit` records are kept,
+    but the counts include all.
+    """
 
     def __init__(self, outages: Outages, limit: int | None = None) -> None:
-        self.new: FaultRecord | None = None  # the record that the last event has opened
+        self.new: FaultRecord | None = None
+        """The record that the most recent event has opened, if it has opened one. Alerts are sent
+        for it."""
         self._outages = outages
         self._records: deque[FaultRecord] = deque(maxlen=limit)
-        self._evicted: Counter[str] = Counter()  # by role
+        self._evicted: Counter[str] = Counter()
+        """By role, the number of faults whose records were dropped to stay within `limit`."""
         self._last_number = 0
         self._earlier = 0
+        """The number of the last record before the current run segment, which is the current job's
+        part of the run."""
         self._step = 0
-        self._joins: dict[str, FaultRecord] = {}  # by part: where further evidence belongs
-        self._lasting: dict[tuple[str, tuple[str, ...]], FaultRecord] = {}  # by symptom and parts
-        self._nodes: dict[str, tuple[str, ...]] = {}  # by process, as of its last start
+        self._joins: dict[str, FaultRecord] = {}
+        """For each part with a current fault, the record that further events about that part join.
+        """
+        self._lasting: dict[tuple[str, tuple[str, ...]], FaultRecord] = {}
+        """The faults that a later verdict may repeat, decide or clear, by their symptom and parts.
+        """
+        self._nodes: dict[str, tuple[str, ...]] = {}
+        """The nodes on which each process was last started."""
         self._lost_nodes: dict[str, FaultRecord] = {}
-        self._awaited: dict[str, Outage] = {}  # by process
+        """The record of each lost node, until a process starts on that node again."""
+        self._awaited: dict[str, Outage] = {}
+        """For each process that is down, the outage whose end will mark its fault as recovered."""
         self._stop_s = math.inf
+        """When the current job reported that it is stopping, or infinity if it has not."""
         self._trained = False
+        """Whether the current job has committed a step."""
         self._saved_step = 0
-        self._snapshot_step: int | None = None  # restored since the last commit
+        self._snapshot_step: int | None = None
+        """The step of a memory snapshot that was restored since the last commit, if any."""
 
     @property
     def records(self) -> list[FaultRecord]:
-        """The faults that count, oldest first."""
+        """The kept records, oldest first, without the excused ones."""
         return [record for record in self._records if not record.excused]
 
     @property
@@ -96,18 +139,22 @@ class Faults:
 
     @property
     def lasting(self) -> list[FaultRecord]:
-        """The faults of parts that are still wrong or slow, or of what the job waits for."""
+        """The current job's faults whose symptom persists: a part that is still wrong or slow, or
+        storage or a service that the job still waits for."""
         return [record for record in self.of_last_segment() if record.symptom and record.down]
 
     def by_role(self, *, recovered: bool) -> Counter[str]:
+        """Count either the recovered or the unrecovered faults, by role. A dropped record counts as
+        recovered."""
         listed = Counter(r.role for r in self.records if recovered != bool(r.down))
         return listed + self._evicted if recovered else listed
 
     def of_last_segment(self) -> list[FaultRecord]:
-        """With the excused ones."""
+        """Return the records of the run's latest job, including the excused ones."""
         return [record for record in self._records if record.number > self._earlier]
 
     def add(self, event: ev.TypedEvent) -> None:
+        """Update the records with the run's next event."""
         self.new = None
         name = event.subject
         outage = self._outages.open.get(name)
@@ -157,12 +204,14 @@ class Faults:
             self._works_again(name, event)
 
     def _open(self, event: ev.TypedEvent, parts: list[str]) -> FaultRecord:
+        """Start a new record for a fault of `parts`, with the cause and time of `event`."""
         if len(self._records) == self._records.maxlen and not self._records[0].excused:
             self._evicted[self._records[0].role] += 1
         self._last_number += 1
         self.new = FaultRecord(
             number=self._last_number,
-            role=role_of(parts[0]).partition(" ")[0],  # "batch 7" is a batch
+            # The role is only the first word, so that a part named "batch 7" gets the role "batch".
+            role=role_of(parts[0]).partition(" ")[0],
             parts=parts,
             cause=first_line(event.cause),
             mono_s=event.mono_s,
@@ -174,6 +223,10 @@ class Faults:
         return self.new
 
     def _blame(self, name: str, record: FaultRecord) -> FaultRecord:
+        """Make further events about the part `name` join `record`, and return the record.
+
+        If the part has an open outage, it counts as down until that outage ends.
+        """
         self._joins[name] = record
         if (outage := self._outages.open.get(name)) is not None:
             self._awaited[name] = outage
@@ -183,11 +236,14 @@ class Faults:
     # Processes that fail ----------------------------------------------------------------
 
     def _evidence(self, event: ev.TypedEvent) -> FaultRecord:
+        """Return the record to which a sign of a process's failure belongs, and open a new one if
+        no known fault explains it."""
         name = event.subject
         record = self._joins.get(name) or self._shared_cause(event) or self._under_way(name)
         was_killed = isinstance(event, ev.Exit) and event.signal == signal.SIGKILL
         if record is None and not was_killed:
-            record = self._lasting.get(_STORAGE)  # it explains any error
+            # While the storage fails, that explains any failure of a process except a SIGKILL.
+            record = self._lasting.get(_STORAGE)
         record = record or self._open(event, [name])
         if not record.noticed:
             record.noticed = True
@@ -195,7 +251,11 @@ class Faults:
         return self._blame(name, record)
 
     def _shared_cause(self, event: ev.TypedEvent) -> FaultRecord | None:
-        """The bad batch, or the undecided verdict, for which all groups exit."""
+        """Return the earlier fault that explains this exit, if it is one for which all groups exit.
+
+        That is a batch with non-finite results, or a wrong result that could not be traced to one
+        group.
+        """
         code = event.returncode if isinstance(event, ev.Exit) else None
         for record in reversed(self.of_last_segment()):
             undecided = record.verdict == ev.Verdict.UNDECIDED and event.subject in record.parts
@@ -206,13 +266,16 @@ class Faults:
         return None
 
     def _under_way(self, name: str) -> FaultRecord | None:
-        """The fault that explains why a replacement does not answer yet."""
+        """Return the fault from which the part is still recovering, if any. It explains why the
+        replacement does not answer yet."""
         outage = self._outages.open.get(name)
         if outage and outage is self._awaited.get(name):
             return next((r for r in reversed(self._records) if name in r.down), None)
         return None
 
     def _crash(self, event: ev.Exit) -> None:
+        """Record an unexpected exit. A second exit of the same process is a new fault, unless
+        failing storage explains both."""
         name = event.subject
         record = self._evidence(event)
         if name in record.ended and record.role != "storage":
@@ -221,8 +284,11 @@ class Faults:
         self._excuse_if_signalled(record)
 
     def _lost_with(self, node: str, event: ev.Exit) -> None:
+        """Add a process that has ended with its node to the one record of that lost node."""
         name = event.subject
-        own = self._joins.get(name)  # such as a failed probe
+        # The process may already have a record from an early sign of the node's loss, such as a
+        # failed probe. That record becomes the node's, or is removed if the node has one.
+        own = self._joins.get(name)
         if own is not None and (own.ended or own.symptom):
             own = None
         loss = self._lost_nodes.get(node)
@@ -236,21 +302,28 @@ class Faults:
         self._blame(name, loss).ended.add(name)
 
     def _unreported(self, outage: Outage, event: ev.TypedEvent) -> None:
-        """Only its successor shows that a process has ended."""
+        """Record the fault of a process whose exit nobody has reported, and which shows only
+        because a successor has started."""
         record = self._blame(outage.name, self._open(event, [outage.name]))
         record.cause, record.ended = outage.cause, {outage.name}
         del self._joins[outage.name]
 
     def _excuse_if_signalled(self, record: FaultRecord) -> None:
-        # Serving may end an engine that has failed a request before it sees the engine exit.
+        """Excuse a process's exit if it came while the job was stopping, or just before (see
+        `SIGNAL_S`)."""
+        # An engine's fault needs no exit event to be excused. When a signalled engine fails a
+        # request, serving may retire it before seeing it exit.
         ended = record.ended or record.role == "engine"
         if ended and not (record.injected or record.symptom or record.role == "node"):
             record.excused = record.mono_s >= self._stop_s - SIGNAL_S
 
     def _replaced(self, name: str) -> None:
+        """Note that the part has been replaced or removed, so that its old faults take no further
+        events or verdicts."""
         self._joins.pop(name, None)
         for symptom, parts in list(self._lasting):
-            # A new rollout role reports an outage anew, if it meets one.
+            # A new rollout role reports a service's outage again if it still meets one, so the old
+            # report ends here.
             reported_anew = name == "rollout" and symptom == ev.Symptom.SERVICE
             if parts == (name,) or reported_anew:
                 record = self._lasting.pop((symptom, parts))
@@ -258,19 +331,24 @@ class Faults:
                     record.down.clear()
 
     def _works_again(self, name: str, event: ev.TypedEvent) -> None:
+        """Mark a part as recovered in its records, now that its outage has ended."""
         del self._awaited[name]
-        # A standby engine may take over before the exit of the lost one is reported.
+        # A standby engine may end the outage before the lost engine's exit is reported. That exit
+        # must still join the old record, so keep the link in that case.
         if role_of(name) != "engine" or event.subject == name:
             self._joins.pop(name, None)
         for record in self._records:
             if name in record.down and record not in self._lasting.values():
                 record.down.remove(name)
+                # The process came back in this job, so its exit was not part of a stop after all.
                 if record.number > self._earlier:
                     record.excused = False
 
     # Parts that keep running ------------------------------------------------------------
 
     def _verdict(self, event: ev.Fault) -> None:
+        """Apply a guard's verdict on a part that keeps running: open its fault, update it, or clear
+        it."""
         symptom = str(event.phase)
         parts = event.parts or [event.subject]
         if symptom == ev.Symptom.STORAGE:
@@ -300,7 +378,8 @@ class Faults:
                 record.down.update(parts)
 
     def _continued(self, symptom: str, parts: list[str]) -> FaultRecord | None:
-        """Take the fault that a verdict repeats, decides or clears."""
+        """Remove from `_lasting` and return the fault that a new verdict repeats, decides or
+        clears, if there is one."""
         for key in self._lasting:
             if key[0] == symptom and set(parts) <= set(key[1]):
                 return self._lasting.pop(key)
@@ -309,13 +388,20 @@ class Faults:
     # The run ----------------------------------------------------------------------------
 
     def _run(self, event: ev.Run) -> None:
+        """Handle the start or the end of a job.
+
+        A job that ends for bad input before it has trained has all its faults excused. A start
+        begins a new run segment, whose events join no earlier record.
+        """
         if event.bad_input and not self._trained:
             for record in self.of_last_segment():
                 record.excused = True
         if not event.starts_segment:
             if event.exit_code:
                 for name, record in self._joins.items():
-                    if not record.ended:  # it has ended the job instead of a process
+                    # No process has exited for this fault. It has ended the whole job instead, so
+                    # it counts as not recovered.
+                    if not record.ended:
                         record.down.add(name)
             return
         outage = self._outages.open.get("supervisor")
@@ -329,7 +415,11 @@ class Faults:
         self._joins, self._lasting, self._lost_nodes, self._awaited = {}, {}, {}, {}
 
     def _rewind(self, event: ev.Supersede) -> None:
-        """Blame the latest fault, if any, unless a snapshot or a peer has supplied the state."""
+        """Mark the latest fault that can explain a loss of committed steps as `rewound`.
+
+        Nothing is marked if a memory snapshot or a peer has supplied the state, because the run
+        then did not go back to a checkpoint.
+        """
         if event.to_step > self._saved_step or event.to_step == self._snapshot_step:
             return
         for record in reversed(self.records):
@@ -339,7 +429,11 @@ class Faults:
                 return
 
     def _commit(self, event: ev.Commit) -> None:
-        if not self._trained:  # a resumed run has started every process anew
+        """Note a committed step. Faults that are over by now take no further events, except those
+        of engines."""
+        # This is the job's first commit. It has started every process anew, so all faults of
+        # earlier jobs are recovered.
+        if not self._trained:
             for record in self._records:
                 if record.number <= self._earlier:
                     record.down.clear()

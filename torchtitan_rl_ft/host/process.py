@@ -1,10 +1,11 @@
-"""Start, await and kill processes on this host.
+"""Starts, awaits and kills processes on this host.
 
 A process is always identified by its pid and start time, so a reused pid is never signalled.
 
 A process is *exiting* from the moment it is killed or calls `exit`, and *gone* once its last thread
 has ended. In between it runs no code, but still holds its memory, GPUs, locks and sockets. That
-usually takes a moment, and for ever if a GPU has failed, so no wait here depends on it alone.
+usually takes a moment, but it can last forever if a GPU has failed. So the waits for an exit also
+end once a process has been exiting for `EXIT_WAIT_S`, and the waits after a kill have a deadline.
 
 This module uses only the standard library, because the session's reaper imports it.
 """
@@ -35,21 +36,27 @@ _PR_SET_CHILD_SUBREAPER, _PR_GET_CHILD_SUBREAPER = 36, 37
 _POLL_S = 0.05
 
 EXIT_WAIT_S = 5.0
-"""A process that has been exiting for this long counts as ended, although it is not gone."""
+"""A process that has been exiting for this long is treated as ended, although it is not gone yet.
+"""
 
 _EXIT_POLL_S = 1.0
-_PF_EXITING = 0x4  # linux/sched.h
+_PF_EXITING = 0x4
+"""The kernel's flag for a process that is exiting, from linux/sched.h."""
+
 _SIGKILL_BIT = 1 << (signal.SIGKILL - 1)
 
+# These are indices into the fields that `_stat` returns.
 _STATE, _PARENT, _SESSION, _FLAGS = 0, 1, 3, 6
 _START_TICKS, _PENDING_SIGNALS, _EXIT_STATUS = 19, 28, 49
 
 _adopted_before: list[int] = []
-"""The subreaper flag at the start of each open `adopting_orphans`."""
+"""For each `adopting_orphans` block that is open, the value that this process's subreaper flag had
+when the block began."""
 
 
 def describe(returncode: int | None) -> str:
-    """Put a return code into words. It is negative for a signal, and None if it is unknown."""
+    """Describe a return code in words. A negative code stands for a signal, and None for an unknown
+    code."""
     if returncode is None:
         return "ended, exit code unknown (it was adopted)"
     if returncode >= 0:
@@ -77,7 +84,8 @@ class Handle(Protocol):
 
 
 class Child:
-    """A child process that leads its own Unix session."""
+    """A child process that leads its own Unix session, so that its orphans can be found and killed
+    with it."""
 
     def __init__(self, popen: Handle, log: Path) -> None:
         self._popen = popen
@@ -93,8 +101,11 @@ class Child:
 
     @property
     def returncode(self) -> int | None:
-        """The return code as `subprocess` reports it. None until the process is gone, or has been
-        seen exiting for `EXIT_WAIT_S`."""
+        """The return code as `subprocess` reports it, or None while the process runs.
+
+        A process that does not finish exiting gets its code from /proc, once it has been seen
+        exiting for `EXIT_WAIT_S`.
+        """
         returncode = self._popen.poll()
         if returncode is None and self._exiting_with is None:
             exiting_with, now_s = _returncode(_stat(self.pid)), time.monotonic()
@@ -105,6 +116,7 @@ class Child:
         return returncode if self._exiting_with is None else self._exiting_with
 
     async def wait(self) -> int:
+        """Wait until the process has a `returncode`, and return it."""
         while (returncode := self.returncode) is None:
             if not self.id.alive():
                 return self._popen.wait()
@@ -115,7 +127,8 @@ class Child:
         """Let a process that was started `held` run its program."""
         if self._popen.stdin is not None:
             with self._popen.stdin as pipe, contextlib.suppress(BrokenPipeError):
-                pipe.write(b"1")  # it may have been killed meanwhile
+                # The pipe is broken if the process was killed while it was held.
+                pipe.write(b"1")
             self._popen.stdin = None
 
     def send(self, signum: signal.Signals) -> None:
@@ -123,7 +136,7 @@ class Child:
         self._popen.send_signal(signum)
 
     def end(self) -> int:
-        """Kill the process, and block like `wait`. Returns its return code."""
+        """Kill the process, block until it has a `returncode`, and return that."""
         self.send(signal.SIGKILL)
         while (returncode := self.returncode) is None:
             time.sleep(0.002)
@@ -131,7 +144,7 @@ class Child:
 
 
 def bound_to_parent(command: Sequence[str]) -> list[str]:
-    """Wrap `command` so that the kernel kills it when the thread that starts it exits."""
+    """Wrap `command` so that the kernel kills its process when the thread that started it exits."""
     return [sys.executable, "-I", "-S", parent_bound.__file__, str(os.getpid()), *command]
 
 
@@ -144,13 +157,22 @@ def spawn(
     held: bool = False,
     fds: Sequence[int] = (),
 ) -> Child:
-    """Start `argv` in a new Unix session, and append its stdout and stderr to `log`.
+    """Start `argv` in a new Unix session.
 
-    Unless `outlives_parent` is set, the kernel kills the child when this process dies, and the
-    caller must be the main thread (see parent_bound.py). With `held`, the program runs only after
-    `Child.resume` (see held_start.py). The child inherits the descriptors `fds`. Raises OSError.
+    Args:
+        argv: The program and its arguments.
+        log: The file to which the child's stdout and stderr are appended.
+        env: The child's whole environment.
+        outlives_parent: If False, the kernel kills the child when this process dies, and the caller
+            must be the main thread (see parent_bound.py).
+        held: If True, the program runs only after `Child.resume` (see held_start.py).
+        fds: The file descriptors that the child inherits.
+
+    Raises:
+        OSError: The log cannot be opened, or the process cannot be started.
     """
-    open_files.raise_limit()  # on a Ray node, nothing else has
+    # The child inherits the limit on open files. On a Ray node, no earlier code has raised it.
+    open_files.raise_limit()
     command = list(argv)
     if held:
         command = [sys.executable, "-I", "-S", held_start.__file__, *command]
@@ -172,15 +194,21 @@ def spawn(
 
 
 def adopt_orphans() -> None:
-    """Become the parent of orphaned descendants, so that `descendants` finds them. Raises
-    OSError."""
+    """Make this process the new parent of its descendants whose own parents die (a Linux
+    subreaper).
+
+    `descendants` then still finds them. Raises OSError if the kernel refuses.
+    """
     _prctl(_PR_SET_CHILD_SUBREAPER, 1)
 
 
 @contextlib.contextmanager
 def adopting_orphans() -> Generator[None]:
-    """`adopt_orphans` for a moment, in a process that does not call `reap_adopted`. Uses in several
-    tasks may overlap: the last to end restores what the first found."""
+    """Adopt orphans only during the block. This is for a process that does not call `reap_adopted`.
+
+    The blocks of several tasks may overlap. The last one to end restores the setting that the first
+    one found.
+    """
     before = ctypes.c_int()
     _prctl(_PR_GET_CHILD_SUBREAPER, ctypes.byref(before))
     adopt_orphans()
@@ -208,17 +236,22 @@ def reap_adopted(awaited: Collection[int]) -> None:
 
 
 def can_run(target: ProcessId) -> bool:
-    """Whether `target` is neither exiting nor gone. If not, it will send nothing any more."""
+    """Return whether `target` can still run code, which means that it is neither exiting
+    nor gone."""
     stat = _stat(target.pid)
     return bool(stat) and _returncode(stat) is None and target.alive()
 
 
 async def wait_exit(target: ProcessId, poll_s: float | None = None) -> int | None:
-    """Wait until `target` is gone, or has been exiting for `EXIT_WAIT_S`, counted in whole polls.
-    It need not be a child.
+    """Wait until `target` is gone, or has been exiting for `EXIT_WAIT_S`. It need not be a child.
 
-    Returns its return code, or None if its parent reaped it first or another user owns it.
-    `poll_s` is how often to look whether it is exiting. That it is gone is seen at once.
+    Args:
+        target: The process to wait for. That it is gone is seen at once.
+        poll_s: How often to look whether it is exiting. `EXIT_WAIT_S` is counted in whole polls.
+
+    Returns:
+        Its nonzero return code. None if the code is 0 or unknown: its parent may have reaped it
+        first, or another user may own it.
     """
     try:
         fd = syscalls.pidfd_open(target.pid)
@@ -233,14 +266,15 @@ async def wait_exit(target: ProcessId, poll_s: float | None = None) -> int | Non
 
     loop.add_reader(fd, on_gone)
     try:
-        if not target.alive():  # the pid may already belong to another process
+        # The descriptor was opened by pid, and that pid may already belong to another process.
+        if not target.alive():
             return None
         poll_s = poll_s or _EXIT_POLL_S
         exiting_s = 0.0
         while exiting_s < EXIT_WAIT_S and not gone.done():
             await asyncio.wait([gone], timeout=poll_s)
             exiting_s = 0.0 if can_run(target) else exiting_s + poll_s
-        # The kernel shows 0 to a reader without permission.
+        # The kernel shows the code 0 to a reader without permission, so 0 is reported as unknown.
         return _returncode(_stat(target.pid)) or None
     finally:
         loop.remove_reader(fd)
@@ -248,7 +282,7 @@ async def wait_exit(target: ProcessId, poll_s: float | None = None) -> int | Non
 
 
 async def until_gone(targets: Iterable[ProcessId], timeout_s: float = math.inf) -> list[ProcessId]:
-    """Wait for processes that are exiting. Returns those that still exist after `timeout_s`."""
+    """Wait until all `targets` are gone, or for `timeout_s`. Return those that still exist."""
     began_s, left = time.monotonic(), list(targets)
     while left := [p for p in left if p.alive()]:
         waited_s = time.monotonic() - began_s
@@ -259,12 +293,13 @@ async def until_gone(targets: Iterable[ProcessId], timeout_s: float = math.inf) 
 
 
 def descendants(root: ProcessId | None = None) -> list[ProcessId]:
-    """The living descendants of `root`, which defaults to this process. Parents come first."""
+    """Return the living descendants of `root`, or of this process by default. Parents come before
+    their children."""
     return descendants_of([root or ProcessId.current()])
 
 
 def descendants_of(roots: Iterable[ProcessId]) -> list[ProcessId]:
-    """The same for several roots, with one pass over the process table."""
+    """Return the living descendants of all `roots`, with a single pass over the process table."""
     children: dict[int, list[_Entry]] = defaultdict(list)
     for entry in _process_table():
         children[entry.parent].append(entry)
@@ -277,13 +312,17 @@ def descendants_of(roots: Iterable[ProcessId]) -> list[ProcessId]:
 
 
 def _session_members(leaders: Iterable[ProcessId]) -> list[ProcessId]:
-    """The living members of the Unix sessions of `leaders`, which may have exited."""
-    # The kernel reuses a pid only after the session with that id has become empty.
+    """Return the living members of the Unix sessions that `leaders` have started, even if a leader
+    has exited."""
+    # Skip a leader whose pid now belongs to another process. The kernel reuses a pid only after the
+    # session with that id has become empty.
     sessions = {p.pid for p in leaders if _identify(p.pid) in (None, p)}
     return _living(entry for entry in _process_table() if entry.session in sessions)
 
 
 class _Entry(NamedTuple):
+    """One process in the table that `_process_table` reads from /proc."""
+
     pid: int
     parent: int
     session: int
@@ -296,18 +335,26 @@ _shared_table = ContextVar[list[_Entry]]("process table")
 
 @contextlib.contextmanager
 def one_process_table() -> Generator[None]:
-    """Read /proc once for the whole block, including the tasks and threads that it awaits. The
-    block misses processes that start later, so it may observe, but must not kill a tree."""
+    """Read the process table once, and reuse it throughout the block and the tasks and threads that
+    it awaits.
+
+    The block does not see processes that start later. So it may observe a process tree, but must
+    not kill one.
+    """
     table = _process_table()
     token = _shared_table.set(table)
     try:
         yield
     finally:
-        table.clear()  # for tasks that outlive the block
+        # A task that outlives the block still refers to this list. Emptying it makes that task read
+        # /proc again.
+        table.clear()
         _shared_table.reset(token)
 
 
 def _process_table() -> list[_Entry]:
+    """Return all processes of this host, from the enclosing `one_process_table` block or else from
+    /proc."""
     table = list(_shared_table.get([]))
     if table:
         return table
@@ -319,12 +366,14 @@ def _process_table() -> list[_Entry]:
 
 
 def _stat(pid: int) -> list[bytes]:
-    """The fields of /proc/<pid>/stat that follow the name (see proc(5)); empty if it is gone."""
+    """Return the fields of /proc/<pid>/stat that follow the process's name (see proc(5)), or [] if
+    it is gone."""
     return proc_file(pid, "stat").rpartition(b")")[2].split()
 
 
 def proc_file(pid: int, name: str) -> bytes:
-    """The content of /proc/<pid>/<name>. Empty if the process is gone or hides it."""
+    """Return the content of /proc/<pid>/<name>, or b"" if the process is gone or the file is not
+    readable."""
     try:
         return read_small(f"/proc/{pid}/{name}")
     except OSError:
@@ -332,15 +381,20 @@ def proc_file(pid: int, name: str) -> bytes:
 
 
 def command_line(pid: int) -> str:
-    """The arguments of a process, or the title that it has set. Empty if it is gone."""
+    """Return the arguments of a process, or the title that it has set in their place. Return "" if
+    it is gone."""
     return os.fsdecode(proc_file(pid, "cmdline").replace(b"\0", b" "))
 
 
 def _returncode(stat: list[bytes]) -> int | None:
-    """The return code of a process that is exiting or a zombie, and None for any other."""
+    """Return the return code of a process that is exiting or a zombie, given its `_stat` fields.
+
+    The result is None for a process that still runs, or that has disappeared from /proc.
+    """
     if not stat:
         return None
-    # pending, because the main thread cannot wake up
+    # SIGKILL stays pending while the main thread cannot wake up, as in a hung driver. Such a
+    # process counts as exiting.
     killed = int(stat[_PENDING_SIGNALS]) & _SIGKILL_BIT
     is_zombie = stat[_STATE] in b"ZX"
     if not (killed or is_zombie or int(stat[_FLAGS]) & _PF_EXITING):
@@ -351,6 +405,7 @@ def _returncode(stat: list[bytes]) -> int | None:
 
 
 def _identify(pid: int) -> ProcessId | None:
+    """Return the identity of the process that has this pid now, or None if there is none."""
     try:
         return ProcessId.of(pid)
     except ProcessLookupError:
@@ -365,7 +420,7 @@ def _living(entries: Iterable[_Entry]) -> list[ProcessId]:
 
 
 def kill(target: ProcessId, signum: signal.Signals = signal.SIGKILL) -> bool:
-    """Signal this one process. Returns False if it is already gone."""
+    """Send a signal to `target`, but not to its descendants. Return False if it is already gone."""
     if not target.alive():
         return False
     try:
@@ -384,9 +439,9 @@ async def stop_alone(
 
 
 def freeze(roots: Iterable[ProcessId]) -> set[ProcessId]:
-    """Send SIGSTOP to `roots` and their descendants, and return them all.
+    """Stop `roots` and all their descendants with SIGSTOP, and return the stopped processes.
 
-    A stopped process cannot fork, so the result is complete.
+    This repeats until it finds no new descendant. A stopped process cannot fork, so none is missed.
     """
     frozen: set[ProcessId] = set()
     fresh = {p for p in roots if p.alive()}
@@ -406,8 +461,10 @@ def _freeze_and_kill(roots: Iterable[ProcessId]) -> set[ProcessId]:
 
 
 async def kill_until_gone(targets: Iterable[ProcessId], deadline_mono_s: float) -> list[ProcessId]:
-    """Kill `targets` and their descendants. Returns those still alive at the deadline."""
-    # Both steps share one thread call, so that a cancelled caller leaves no process stopped.
+    """Kill `targets` and their descendants, and wait until they are gone. Return those that still
+    exist at the deadline."""
+    # Stopping and killing happen in one call in a thread, so that a cancelled caller leaves no
+    # process stopped but alive.
     known = await asyncio.to_thread(_freeze_and_kill, list(targets))
     while True:
         known = {p for p in known if p.alive()}
@@ -421,8 +478,11 @@ async def kill_until_gone(targets: Iterable[ProcessId], deadline_mono_s: float) 
 async def kill_sessions(
     leaders: Collection[ProcessId], deadline_mono_s: float, others: Iterable[ProcessId] = ()
 ) -> list[ProcessId]:
-    """Like `kill_until_gone` for `leaders` and `others`, but also kill the Unix sessions of
-    `leaders`: an orphan is no longer a descendant, but it stays in its session."""
+    """Kill `leaders`, `others`, their descendants, and all members of the leaders' Unix sessions.
+
+    The sessions matter because an orphan is no longer a descendant, but stays in its session.
+    Returns the processes that still exist at the deadline.
+    """
     left = {*leaders, *others, *await asyncio.to_thread(_session_members, leaders)}
     while left := {p for p in left if p.alive()}:
         if survivors := await kill_until_gone(left, deadline_mono_s):

@@ -1,4 +1,7 @@
-"""Finds a slow trainer group from the metrics that every group reports with a commit."""
+"""Finds a slow trainer group from the metrics that every group reports with a commit.
+
+The ledger calls `GroupPace`, and liveness/pace.py does the comparison.
+"""
 
 from __future__ import annotations
 
@@ -11,12 +14,17 @@ from torchtitan_rl_ft.journal.records import CommitRecord, Member
 from torchtitan_rl_ft.liveness.pace import Effort, Pace
 
 SECONDS = "time/forward_backward_s"
-"""In this phase a group waits for no other, and has no duty."""
+"""The metric by which groups are timed. During its forward and backward passes, a group neither
+waits for another group nor does extra work such as publishing."""
 
 WORK = ("perf/rank_tokens", "perf/rank_flops", "perf/rank_samples", "perf/rank_micro_batches")
+"""The metrics that measure a group's work in a step, each in another unit."""
 
 
 class GroupPace:
+    """Collects the groups' reports of each step, and emits a `Fault` event for a group that is
+    slow."""
+
     def __init__(self, events: EventSink) -> None:
         self._events, self._pace = events, Pace(slow_parts.still_named(events))
         self._history_id = ""
@@ -24,15 +32,21 @@ class GroupPace:
         self._saving: set[str] = set()
 
     def step_begins(self, saving: Collection[str]) -> None:
-        """The members with these uuids write a checkpoint in the background, which slows them."""
+        """Note the uuids of the groups that are writing a checkpoint in the background.
+
+        That slows them down, so this step does not count against them.
+        """
         self._saving = set(saving)
 
     def committed(self, member: Member, record: CommitRecord, metrics: Mapping[str, Any]) -> None:
+        """Take one group's metrics for a commit. Once all participants have reported,
+        compare them."""
         if record.token != self._history_id:
             self._history_id, self._reports = record.token, {}
         if member in self._reports or not all(key in metrics for key in (SECONDS, *WORK)):
             return
-        # The last unit is the step itself, for the time that no share changes.
+        # The last unit of work is the step itself. It stands for the fixed time that a group needs
+        # whatever the size of its share.
         self._reports[member] = Effort(metrics[SECONDS], (*(metrics[key] for key in WORK), 1))
         if len(self._reports) != record.participants:
             return

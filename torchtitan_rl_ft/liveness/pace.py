@@ -1,11 +1,12 @@
-"""Decides which of several equal parts, trainer groups or engines, is slow, and what that costs.
+"""Finds the slow one among parts that should be equally fast, and estimates the time that it costs.
 
-Parts get unequal work, and nobody knows what a token or a pass costs. So work is counted in several
-units, and a suspect is judged by the unit that favors it most. If time is a weighted sum of those
-units, then unequal work alone cannot make a part look slow, whatever the weights are.
+The parts are trainer groups (journal/group_pace.py) or engines (serving/sampling/engine_pace.py).
+They get unequal work, and the cost of a token or a forward pass is unknown. So work is counted in
+several units, and a part is judged by the unit that favors it most. If time is a weighted sum of
+those units, unequal work alone cannot make a part look slow, whatever the weights are.
 
-Noise can. So steps are pooled into *rounds* that outlast a scheduler's time slices, and a verdict
-takes several rounds.
+Timing noise still can. So steps are pooled into *rounds* that outlast the time slices of the
+operating system's scheduler, and it takes several slow rounds to *name* a part as slow.
 """
 
 from __future__ import annotations
@@ -33,10 +34,11 @@ MAX_PEERS = 32
 
 
 class Effort(NamedTuple):
-    """How long a part was busy, and what it did. The first unit of `work` is tokens."""
+    """How long a part was busy, and how much work it did in that time."""
 
     seconds: float = 0.0
     work: tuple[float, ...] = ()
+    """The amount of work in each of several units. The first unit is tokens."""
 
     def plus(self, other: Effort) -> Effort:
         work = zip_longest(self.work, other.work, fillvalue=0)
@@ -44,32 +46,44 @@ class Effort(NamedTuple):
 
 
 class Slowdown(NamedTuple):
-    """Bounds on a part's time divided by the time that its peers would take for its work."""
+    """How many times longer a part takes than its peers would take for the same work.
+
+    Each unit of work gives another estimate. `least` and `most` are the smallest and the largest.
+    """
 
     least: float
     most: float
 
     @classmethod
     def of(cls, own: Effort, peers: Collection[Effort]) -> Slowdown:
-        """Relative to the median peer, so that one fast device does not make the others slow."""
+        """Compare `own` with each peer, and return the median of each bound.
+
+        With the median, one unusually fast peer does not make the others look slow.
+        """
         by_peer = [_ratios_by_unit(own, peer) for peer in peers]
         return cls(median_low(map(min, by_peer)), median_low(map(max, by_peer)))
 
     @property
     def _is_narrow(self) -> bool:
+        """Whether the bounds are close enough for their geometric mean to be a useful estimate."""
         return self.most <= COMPARABLE * self.least
 
     @property
     def likely(self) -> float:
+        """The best single estimate: the geometric mean of the bounds, or the lower bound if they
+        are far apart."""
         return math.sqrt(self.least * self.most) if self._is_narrow else self.least
 
     @property
     def normal(self) -> bool:
+        """Whether the part is shown to run at normal speed. If the bounds are far apart, even the
+        upper one must be normal."""
         slowdown = self.likely if self._is_narrow else self.most
         return slowdown < NORMAL
 
 
 def _ratios_by_unit(own: Effort, peer: Effort) -> list[float]:
+    """For each unit of work, return the part's time per unit divided by the peer's."""
     return [
         own.seconds / peer.seconds * max(peer_work, 1) / max(own_work, 1)
         for own_work, peer_work in zip(own.work, peer.work, strict=True)
@@ -77,15 +91,20 @@ def _ratios_by_unit(own: Effort, peer: Effort) -> list[float]:
 
 
 class Finding(NamedTuple):
-    """A part is slow, is still slow, or has recovered."""
+    """A round's report that a part is slow, is still slow, or has recovered (`cleared`)."""
 
     part: str
     factor: float
-    lost_s: float  # since the last finding
+    """How many times slower than its peers the part was measured to be."""
+    lost_s: float
+    """The time that the part has cost the job since its previous finding."""
     cleared: bool = False
 
 
 class Round(NamedTuple):
+    """The result of one round: each part's effort and slowdown by name, and the findings
+    to report."""
+
     efforts: Mapping[str, Effort]
     slowdowns: Mapping[str, Slowdown]
     findings: list[Finding]
@@ -93,15 +112,27 @@ class Round(NamedTuple):
 
 @dataclass
 class _Part:
+    """The evidence against one incarnation of a part."""
+
     incarnation: object
     evidence: deque[float] = field(default_factory=lambda: deque(maxlen=AMONG_ROUNDS))
-    """The slowdown in each recent round, or 0 if that proved nothing."""
+    """The part's slowdown in each recent round, or 0 for a round that did not show it to be slow.
+    """
     named: bool = False
+    """Whether the part currently counts as slow."""
     normal_rounds: int = 0
-    factor: float = 0.0  # until it is measured
+    """The rounds at normal speed since its last slow one."""
+    factor: float = 0.0
+    """The median slowdown over its recent slow rounds, or 0 before the first of them."""
     lost_s: float = 0.0
 
     def weigh(self, seconds: float, slowdown: Slowdown) -> None:
+        """Add one round, in which the part was busy for `seconds`, and name the part if enough
+        rounds were slow.
+
+        A round at normal speed discards the earlier evidence. One that shows neither leaves it in
+        place.
+        """
         threshold = NORMAL if self.named else SLOW
         slow = slowdown.least >= threshold and seconds >= ROUND_S / 2
         self.evidence.append(slowdown.likely if slow else 0.0)
@@ -119,17 +150,23 @@ class _Part:
 
 
 class Pace:
-    """Compares parts that should be equally fast."""
+    """Compares parts that should be equally fast. Call `add` for each part's step, and then
+    `judge`."""
 
     def __init__(self, named: Collection[str] = ()) -> None:
-        """`named` are parts that have been found slow already."""
+        """`named` are the parts that this role's predecessor has reported as slow. They count as
+        slow until they are cleared."""
         self._named = named
         self._parts: dict[str, _Part] = {}
         self._pooled: dict[str, Effort] = {}
         self._healthy_s_per_token = 0.0
 
     def add(self, name: str, incarnation: object, effort: Effort) -> None:
-        """Count a step. The first of an incarnation is left out, because it warms up."""
+        """Add a part's effort in one step to the current round.
+
+        The first step of each `incarnation` of the part is left out, because it includes the
+        warm-up.
+        """
         if name not in self._parts or self._parts[name].incarnation != incarnation:
             inherited = name in self._named and name not in self._parts
             self._parts[name] = _Part(incarnation, named=inherited)
@@ -138,7 +175,15 @@ class Pace:
             self._pooled[name] = self._pooled.get(name, Effort()).plus(effort)
 
     def judge(self, excused: Collection[str] = ()) -> Round | None:
-        """End the round, unless it is too short. It changes no verdict on the `excused`."""
+        """End the current round, and compare the parts' efforts in it.
+
+        Args:
+            excused: Parts whose speed says nothing in this round, such as a group that is saving.
+                They gain no evidence for or against them.
+
+        Returns:
+            The round, or None if it is still too short to judge, and so includes the next step.
+        """
         if all(effort.seconds < ROUND_S for effort in self._pooled.values()):
             return None
         efforts, self._pooled = self._pooled, {}
@@ -164,8 +209,13 @@ class Pace:
     def _charge(
         self, parts: Mapping[str, _Part], efforts: Mapping[str, Effort], excused: Collection[str]
     ) -> None:
-        """A round lasts as long as its busiest part. Charge the suspects for what it would have
-        been shorter if all parts had been healthy and equally busy."""
+        """Add the time that this round has lost to the `lost_s` of the parts suspected of being
+        slow.
+
+        A round lasts as long as its busiest part. The loss is that time minus the time which the
+        round would have taken if all parts had been healthy and equally busy. The suspects share it
+        evenly.
+        """
         suspects = {name: part for name, part in parts.items() if any(part.evidence)}
         others_s = [effort.seconds for name, effort in efforts.items() if name not in suspects]
         if not (suspects and others_s):
@@ -175,7 +225,10 @@ class Pace:
         tokens = max(1, sum(effort.work[0] for effort in efforts.values()))
         if suspects.keys().isdisjoint(excused):
             self._healthy_s_per_token = healthy_s / tokens
-        else:  # peers with room in their batches take over work for free
+        else:
+            # An excused suspect may have handed work to its peers, which costs them no time if
+            # their batches have room. The estimate above is then too low, so it is bounded by the
+            # time per token of the last round in which no suspect was excused.
             healthy_s = max(healthy_s, self._healthy_s_per_token * tokens)
         lost_s = max(0.0, max(effort.seconds for effort in efforts.values()) - healthy_s)
         for part in suspects.values():

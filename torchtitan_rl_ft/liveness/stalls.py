@@ -107,7 +107,7 @@ class Part:
     builds: bool = False
     """Whether a child process, such as a compiler, used the CPU between the last two readings."""
     activities: dict[str, Activity] = field(default_factory=dict)
-    """The kernel's counters of each process, by rank. It is empty if the last reading skipped them.
+    """The kernel's counters of each process by rank, or nothing if the last reading skipped them.
     """
 
     @property
@@ -155,8 +155,7 @@ class Part:
         return any(_COMPILER_LOCKS.match(record.where) for record in self.records)
 
     def has(self, records: Sequence[PhaseRecord]) -> bool:
-        """Return whether `records` come from the same processes as this part's, in the
-        same order."""
+        """Return whether `records` are of the same processes as this part's, in the same order."""
         return [r.id for r in records] == [r.id for r in self.records]
 
     def update(

@@ -1,4 +1,11 @@
-"""A process's part in a pause: it repeats what has failed, and liveness/clock.py stands still."""
+"""Lets a process wait out failing storage, and tells it whether the job is paused.
+
+Code that must not lose a read or write wraps it in `patiently`. At a storage error, that posts a
+*complaint* on the job's board (board.py), which is a folder in shared memory, and repeats the
+operation until it succeeds. The supervisor (supervisor/storage_watch.py) sees the complaint and
+declares a *pause* on the board. During a pause, the clock of all time limits (liveness/clock.py)
+stands still. The supervisor ends the job if the pause lasts too long.
+"""
 
 from __future__ import annotations
 
@@ -21,21 +28,29 @@ T = TypeVar("T")
 
 POLL_S = 0.25
 STATE_AGE_S = 0.05
+"""How long a reading of the board is reused, because every reading of the clock asks for it."""
+
 MAX_RETRY_S = 60.0
+"""The longest delay before a failed operation is repeated."""
+
 AFTERMATH_S = 5.0
-"""A process that ends this soon after a pause may have met the error during it."""
+"""A process that fails within this time after a pause is excused, because it may have met its error
+during the pause."""
 
 
 class _View:
-    """This process's view of its job's board."""
+    """This process's cached view of its job's board."""
 
     def __init__(self, board: Board | None, waits: bool = True) -> None:
         self.board, self.waits = board, waits
         self._state: State | None = None
         self._read_s = -math.inf
-        self._paused_s: dict[int, float] = {}  # by supervisor, because serving outlives them
+        self._paused_s: dict[int, float] = {}
+        """The paused time under each supervisor, by its pid. Serving outlives a supervisor, and its
+        clock must not jump when the next job brings a new board."""
 
     def state(self) -> State | None:
+        """Return the board's state, or None if no supervisor watches the storage."""
         if self.board is not None:
             now_s = time.monotonic()
             if now_s - self._read_s >= STATE_AGE_S:
@@ -43,10 +58,13 @@ class _View:
         return self._state
 
     def paused_s(self, now_s: float) -> float:
+        """Return the total length of all pauses that this process has seen, up to `now_s`."""
         state = self.state()
         job_has_paused = state is not None and (state.cause or state.earlier_s)
         if not job_has_paused and not self._paused_s:
-            return 0.0  # most jobs never pause, and every reading of the clock comes here
+            # This is the fast path: most jobs never pause, and every reading of the clock comes
+            # here.
+            return 0.0
         if state is not None:
             self._paused_s[state.pid] = state.paused_s(now_s)
         return sum(self._paused_s.values())
@@ -57,54 +75,71 @@ _thread = threading.local()
 
 
 def follow(board: Board | None, *, waits: bool = True) -> None:
-    """Use another board than that of the environment. Without `waits`, no call here blocks."""
+    """Make this process use `board` instead of the one that its environment names, or no board at
+    all.
+
+    With `waits=False`, `patiently` and `wait` never block. The supervisor needs that, because it
+    must stay responsive during a pause.
+    """
     _view.board, _view.waits = board, waits
     _view._state, _view._read_s = None, -math.inf
 
 
 def board_for(run_folder: Path) -> Board | None:
-    """The board, if a supervisor watches this folder."""
+    """Return this process's board if its supervisor watches `run_folder`, and otherwise None."""
     state = _view.state()
     return _view.board if state is not None and state.run_folder == str(run_folder) else None
 
 
 def cause() -> str:
-    """Why the job is paused. Empty if it is not."""
+    """Return why the job is paused, or "" if it is not."""
     state = _view.state()
     return "" if state is None else state.cause
 
 
 def paused_s(now_s: float | None = None) -> float:
-    """The length of all pauses so far. `now_s` is the monotonic time, if the caller has it."""
+    """Return the total length of all pauses so far, including one that is still going on.
+
+    A caller that has just read the monotonic clock can pass the reading as `now_s`.
+    """
     return _view.paused_s(time.monotonic() if now_s is None else now_s)
 
 
 def since_s() -> float:
-    """The time since the last pause began or ended."""
+    """Return the time since a pause last began or ended, or infinity if there has been none."""
     state = _view.state()
     return math.inf if state is None else time.monotonic() - state.changed_mono_s
 
 
 def excuses_failure() -> bool:
-    """Whether the storage may be the reason why a process has just failed."""
+    """Return whether failing storage may be the reason why a process has just failed.
+
+    Such a failure counts neither against the process's restart budget nor against its node.
+    """
     if (state := _view.state()) is None:
         return False
     if state.cause or since_s() < AFTERMATH_S:
         return True
     try:
         if state.run_folder:
-            probe(Path(state.run_folder))  # the supervisor may not have noticed yet
+            # Test the storage directly, because the supervisor may not have noticed its failure
+            # yet.
+            probe(Path(state.run_folder))
     except OSError:
         return True
     return False
 
 
 def patiently(where: Path | str, operation: Callable[[], T]) -> T:
-    """Return `operation()`, which reads or writes `where`. While the storage fails, pause the job
-    and repeat it. The supervisor limits the wait.
+    """Run `operation` and return its result. While the storage fails, pause the job and try again.
 
-    `operation` must start from scratch each time: after a failed `fsync`, the kernel may have
-    dropped what was written, and a second `fsync` succeeds.
+    Other errors are raised at once. So is a storage error if no supervisor watches the storage,
+    because only the supervisor limits the wait, or if this process must not block (see `follow`).
+
+    Args:
+        where: The path that the operation reads or writes, for the message to the user.
+        operation: It must start from scratch each time. After a failed `fsync`, the kernel may have
+            dropped the written data, and a second `fsync` would succeed all the same.
     """
     with _Attempts(where) as attempts:
         while True:
@@ -114,16 +149,19 @@ def patiently(where: Path | str, operation: Callable[[], T]) -> T:
             except Exception as e:
                 if not (_view.waits and attempts.excused(e)):
                     raise
-            if not gc.isenabled():  # as in a trainer
-                gc.collect()  # on Python 3.12, the error's reference cycle can hold tensors
-            # A large write that keeps failing gets a fifth of the time.
+            # A trainer turns automatic garbage collection off. On Python 3.12, the error's
+            # reference cycle could then keep tensors alive.
+            if not gc.isenabled():
+                gc.collect()
+            # Wait four times as long as the attempt took, so that a large write which keeps failing
+            # runs only a fifth of the time.
             delay_s = min(4 * (time.monotonic() - began_s), MAX_RETRY_S)
             for _ in range(1 + int(delay_s / POLL_S)):
                 _sleep()
 
 
 async def patiently_async(where: Path | str, operation: Callable[[], Awaitable[T]]) -> T:
-    """Like `patiently`, without blocking the event loop."""
+    """Like `patiently` for an async operation, without blocking the event loop."""
     with _Attempts(where) as attempts:
         while True:
             try:
@@ -131,11 +169,13 @@ async def patiently_async(where: Path | str, operation: Callable[[], Awaitable[T
             except Exception as e:
                 if not attempts.excused(e):
                     raise
-            await asyncio.to_thread(time.sleep, POLL_S)  # the loop's timers may stand still
+            # Sleep in a thread, because the event loop's timers may stand still during the pause.
+            await asyncio.to_thread(time.sleep, POLL_S)
 
 
 class _Attempts(contextlib.ExitStack):
-    """Holds one complaint from the first failure of an operation until its end."""
+    """Keeps one complaint on the board, from an operation's first storage error until the block
+    ends."""
 
     def __init__(self, where: Path | str) -> None:
         super().__init__()
@@ -144,29 +184,39 @@ class _Attempts(contextlib.ExitStack):
         self._complained = False
 
     def excused(self, error: Exception) -> bool:
+        """Return whether the operation should be repeated after `error`, and post the complaint if
+        so.
+
+        That takes a storage error, and a supervisor that will see the complaint.
+        """
         why = storage_failure(error, self._outer)
         if why is None or _view.board is None or _view.board.state() is None:
             return False
         if not self._complained:
-            with contextlib.suppress(OSError):  # nobody would limit the wait
+            # If the complaint cannot be posted, nobody would limit the wait, so the error is not
+            # excused.
+            with contextlib.suppress(OSError):
                 self.enter_context(_view.board.complaint(f"{self._where}: {why}"))
                 self._complained = True
         return self._complained
 
 
 def skippable() -> contextlib.AbstractContextManager[None]:
-    """For a read that is repeated anyway. The supervisor cannot wait, so it leaves the block at a
-    storage error."""
+    """Return a context for a poll that may be skipped, because it is repeated soon anyway.
+
+    In the supervisor, which must not wait for storage, a storage error ends the block silently. In
+    any other process, the context does nothing.
+    """
     return contextlib.nullcontext() if _view.waits else unless_storage_fails()
 
 
 def waits() -> bool:
-    """False in the supervisor, which must not block."""
+    """Return whether this process may block during a pause. Only the supervisor may not."""
     return _view.waits
 
 
 def wait() -> None:
-    """Block while the job is paused."""
+    """Block while the job is paused. In the supervisor, return at once."""
     while _view.waits and cause():
         _sleep()
 
@@ -178,7 +228,10 @@ async def wait_async() -> None:
 
 @contextlib.contextmanager
 def while_waiting(keep_alive: Callable[[], object]) -> Generator[None]:
-    """Call `keep_alive` periodically whenever this thread waits for the storage in the block."""
+    """Within the block, call `keep_alive` periodically whenever this thread waits for the storage.
+
+    A group's first rank uses this to keep its other ranks from timing out while they wait for it.
+    """
     outer, _thread.keep_alive = getattr(_thread, "keep_alive", None), keep_alive
     try:
         yield

@@ -46,7 +46,7 @@ class Learned(msgspec.Struct):
     """The content of phases/limits.json."""
 
     layout: dict[str, Any]  # the settings that affect durations
-    longest_s: dict[str, float] = {}  # the longest pause of each phase
+    longest_s: dict[str, float] = {}  # the longest stall of each phase
     limits_s: dict[str, float] = {}
     step_s: float = 0.0
 

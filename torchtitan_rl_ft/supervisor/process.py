@@ -1,13 +1,14 @@
-"""The restart loop of roles, standbys, engines, sidecars and the session's reaper.
+"""The restart loop that keeps roles, standbys, engines, sidecars and the session's reaper running.
 
     wait_for_start -> reserve -> launch -> SPAWN -> watch -> (READY) -> EXIT
           ^                                                              |
           +--- back_off: RESTART, or PARK if the restart <---------------+
                budget is used up
 
-Each start creates a new incarnation of the process. A subclass says how to launch an incarnation
-and how to watch it. This class emits the events, from which ETTR is computed. If an incarnation
-cannot be killed, the subclass calls `fence`, and the next one starts elsewhere or waits.
+Each start creates a new *incarnation* of the process. A subclass of `SupervisedProcess` says how to
+launch an incarnation and how to watch it. The base class emits the events, shown in capitals above,
+from which the job's effective training time (ETTR) is computed. If an incarnation cannot be killed,
+the subclass calls `fence`, and the next incarnation starts elsewhere or waits.
 """
 
 from __future__ import annotations
@@ -41,19 +42,32 @@ from torchtitan_rl_ft.supervisor.restarts import RestartLimits, RestartPolicy, R
 from torchtitan_rl_ft.supervisor.stuck import Stuck, in_the_way, named, record
 
 ROOM_RETRY_S = 1.0
+"""How often a process that has no place to run asks for one again."""
+
 ROOM_GRACE_S = 5.0
-"""A process is parked after this long without room. Released devices take a moment to be free."""
+"""A process is parked after it has found no place to run for this long. The delay allows for
+devices that were just released, which take a moment to become free."""
 
 KERNEL_KILL = "killed by the kernel: out of host memory"
 _KILL_DELAYS_S = {-9: 5.0, 137: 15.0}
-"""How late the news of a SIGKILL may be, by return code. A launcher first stops its other ranks."""
+"""For each return code that means SIGKILL, how long after the kill the exit may be noticed. Code
+137 comes from a launcher whose rank was killed, and which first stops its other ranks."""
 
 
 class SupervisedProcess(ABC):
     """A named process that is restarted when it fails, and parked when it keeps failing.
 
-    `folder` and `limits` are functions because they change when another job takes over a serving
-    session. `needs` defaults to one place without devices.
+    A *parked* process is left out of the job until a later retry. Subclasses implement `launch` and
+    `watch`, and the owner runs `run` as a task.
+
+    Args:
+        name: The name in events and log files, such as "trainer-1" or "engine-0".
+        launcher: Reserves places and starts processes, on this host or on a cluster.
+        folder: Returns the run folder. Like `limits`, it is a function because its value changes
+            when another job takes over a serving session.
+        events: Receives the events of the process's starts and exits.
+        limits: Returns the restart budget.
+        needs: The devices that the process needs. The default is one place without devices.
     """
 
     def __init__(
@@ -70,52 +84,66 @@ class SupervisedProcess(ABC):
         self.needs = needs or Needs(name)
         self.policy = RestartPolicy(limits())
         self.places: list[Place] = []
+        """The places (devices on a node) that are reserved for the process. They are kept across
+        restarts."""
         self.process: Process | None = None
         """The current incarnation, if there is one."""
         self.log: Path | None = None
         """The log of the current or last incarnation."""
         self.start_number = 0
-        """The number of that incarnation among all starts in the run folder."""
+        """The number of the current or last incarnation, among all starts of this name in the run
+        folder."""
         self.starts = 0
         """The number of incarnations that this object has supervised."""
         self.was_ready = False
         self.waits_for_node = False
         self.last_failure = ""
-        self._records: dict[Path, ErrorRecord] = {}  # by run folder
-        self._blocked = False  # it is parked until a stuck process of this host is gone
-        self._held_places: dict[asyncio.Task[None], Stuck] = {}  # on other nodes
+        self._records: dict[Path, ErrorRecord] = {}
+        """The record of repeated errors of each run folder that this process has worked for."""
+        self._blocked = False
+        """Whether the process is parked until a stuck process on this host is gone."""
+        self._held_places: dict[asyncio.Task[None], Stuck] = {}
+        """The tasks that keep a place on another node reserved while a stuck process occupies it
+        (see `_hold`)."""
 
     @abstractmethod
     async def launch(self, log: Path) -> Process:
-        """Start an incarnation in `self.places`. Raises OSError."""
+        """Start a new incarnation in `self.places`, with its output in `log`. Raise OSError if that
+        fails."""
 
     @abstractmethod
     async def watch(self, process: Process) -> str:
         """Watch an incarnation until it has ended, call `exited`, and return the reason."""
 
     async def wait_for_start(self) -> bool:
-        """Wait until the next start is due. Return False to end supervision instead.
+        """Wait until the next start is due and return True, or return False to end the supervision.
 
-        An override may `attach` an existing process, which then replaces the start.
+        An override may `attach` an existing process, which is then supervised in place of a new
+        one.
         """
         await self.back_off(self.next_retry())
         return True
 
     @property
     def wanted(self) -> bool:
-        """False ends the wait for a place."""
+        """Whether the process should still be started. An override returns False to abandon a start
+        that is waiting for a place or for storage."""
         return True
 
     @property
     def gpus(self) -> Sequence[str]:
-        """Its GPUs on this host. On a cluster, each place has its own."""
+        """The GPUs that the process uses on this host. On a cluster, each of `places` lists its own
+        GPUs instead."""
         return ()
 
     def launch_failed(self, error: OSError) -> None:
+        """Record that `launch` has raised `error`, and count that against the process's nodes."""
         self.last_failure = f"cannot be started: {error}"
         self._blame_nodes(self.last_failure)
 
     def _blame_nodes(self, cause: str) -> None:
+        """Count a failure against the nodes that were lost, or against all of the process's nodes
+        if none was."""
         lost = [place for place in self.places if place.lost]
         for place in lost or self.places:
             place.blame(self.name, cause)
@@ -130,7 +158,9 @@ class SupervisedProcess(ABC):
                     self.process = None
         finally:
             self.process = None
-            if self._held_places:  # a task that is cancelled before it starts releases nothing
+            # Let new holding tasks start. A task that is cancelled before it has started never runs
+            # its `finally`, and would not release its place.
+            if self._held_places:
                 await asyncio.sleep(0)
             held = list(self._held_places)
             for holding in held:
@@ -139,14 +169,17 @@ class SupervisedProcess(ABC):
             await asyncio.gather(*held, return_exceptions=True)
 
     async def release_places(self) -> None:
-        """The next start reserves new ones."""
+        """Give the process's places back to the launcher. The next start reserves new ones."""
         places, self.places = self.places, []
         await self.launcher.release(places)
 
     # Incarnations -----------------------------------------------------------------------
 
     async def start(self) -> Process | None:
-        """Start an incarnation now. Returns None if the launch fails."""
+        """Reserve places and start an incarnation, after any storage pause has ended.
+
+        Returns None if the launch fails, or if the process is no longer `wanted`.
+        """
         if not await self._reserve():
             return None
         if pause.cause():
@@ -168,8 +201,13 @@ class SupervisedProcess(ABC):
         return await self.launch(self.log)
 
     async def _reserve(self) -> bool:
-        """Keep the last places if they are still good. Otherwise wait for new ones, parked, so that
-        a node that joins is used at once. Returns False if the process is no longer wanted."""
+        """Make sure that the process has places to run in. Return False if it is no longer
+        `wanted`.
+
+        The previous places are kept if they are still good. Otherwise this asks for new ones until
+        it gets them. After a grace period the process is reported as parked, but it keeps asking,
+        so that a node which joins is used at once.
+        """
         was_parked = self.policy.parked
         if not await self._until_unblocked():
             return False
@@ -193,10 +231,11 @@ class SupervisedProcess(ABC):
         return True
 
     async def wait_for_room(self) -> None:
-        """Wait until the next reservation is due."""
+        """Sleep until it is time to look again for a place to run."""
         await self.policy.pause(Retry(ROOM_RETRY_S))
 
     def no_room(self, cause: str) -> None:
+        """Park the process because it has no place to run."""
         self.park(cause, ROOM_RETRY_S)
 
     def attach(self, process: Process) -> None:
@@ -207,6 +246,7 @@ class SupervisedProcess(ABC):
         self.launcher.assign(self.places, self.needs)
 
     def spawned(self, phase: str | None = None) -> None:
+        """Emit the `Spawn` event of the current incarnation."""
         assert self.process is not None
         ev.emit(
             self,
@@ -224,7 +264,12 @@ class SupervisedProcess(ABC):
         ev.emit(self, ev.Ready, url=url, **fields)
 
     async def killed_by_kernel(self, returncode: int | None) -> bool:
-        """Whether that has just happened to the current incarnation, or to one of its workers."""
+        """Return whether the kernel's out-of-memory killer has just ended this incarnation or one
+        of its workers.
+
+        That is assumed if `returncode` means SIGKILL, and one of its hosts has seen such a kill
+        just now.
+        """
         delay_s = _KILL_DELAYS_S.get(returncode or 0)
         if self.process is None or delay_s is None:
             return False
@@ -237,7 +282,17 @@ class SupervisedProcess(ABC):
         return any(age_s < min(delay_s, uptime_s) for age_s in ages_s)
 
     def exited(self, phase: str, cause: str, returncode: int | None, **fields: Any) -> None:
-        """Report the end of the current incarnation. `phase` is "fault" unless it was expected."""
+        """Emit the `Exit` event of the current incarnation, and count a fault against its nodes.
+
+        A fault that failing storage may explain does not count against a node, unless that node was
+        lost.
+
+        Args:
+            phase: "fault", unless the exit was expected.
+            cause: Why the incarnation ended, in words.
+            returncode: As `subprocess` reports it, or None if it is unknown.
+            fields: Further fields of the event.
+        """
         assert self.process is not None
         if phase == "fault":
             if any(place.lost for place in self.places) or not pause.excuses_failure():
@@ -269,7 +324,12 @@ class SupervisedProcess(ABC):
     # Processes that cannot be killed ----------------------------------------------------
 
     async def fence(self, survivors: Sequence[ProcessId]) -> None:
-        """Report the `survivors` of `Process.end`, and keep the next start off what they hold."""
+        """Warn of processes that have survived `Process.end`, and keep later starts off what they
+        hold.
+
+        On this host, they are recorded in the run folder. On a cluster, their places stay reserved
+        until they are gone, and the next incarnation gets other places.
+        """
         if not any(place.node for place in self.places):
             stuck = self.left_here(survivors)
             record(self._folder(), stuck)
@@ -282,14 +342,20 @@ class SupervisedProcess(ABC):
         await self.release_places()
 
     def left_here(self, survivors: Sequence[ProcessId]) -> Stuck:
-        """What the survivors hold on this host."""
+        """Describe what the `survivors` hold on this host. By default, that is all GPUs of the
+        process."""
         return Stuck(survivors, self.gpus)
 
     def stuck_on(self, gpus: Sequence[str]) -> Stuck | None:
+        """Return the stuck processes that keep this process from starting on `gpus` of this host,
+        or None."""
         return in_the_way(self._folder(), self.name, gpus)
 
     async def _until_unblocked(self) -> bool:
-        """Wait, parked, while a stuck process is in the way. Returns False if no longer wanted."""
+        """Stay parked while a stuck process holds something that this process needs on this host.
+
+        Returns True once nothing is in the way, or False if the process is no longer `wanted`.
+        """
         try:
             while (stuck := self.stuck_on(self.gpus)) is not None:
                 if not self._blocked:
@@ -303,7 +369,8 @@ class SupervisedProcess(ABC):
             self._blocked = False
 
     def _hold(self, place: Place, stuck: Stuck) -> None:
-        """Keep `place` reserved while `stuck` lasts, or the cluster would hand out its GPUs."""
+        """Keep `place` reserved until its stuck processes are gone, so that the cluster does not
+        give their GPUs to another role."""
 
         async def hold() -> None:
             try:
@@ -324,17 +391,23 @@ class SupervisedProcess(ABC):
     # Restarts ---------------------------------------------------------------------------
 
     async def count_conviction(self, cause: str) -> None:
-        """Enter in the run's record that an incarnation has ended for wrong results."""
+        """Record that an incarnation was ended for computing wrong results, and tell the restart
+        policy how often that has happened.
+
+        The count is kept in the run folder, so it outlasts a restart of this role and a resume.
+        """
         folder = self._folder().path
         entry = Entry("", "replaced", time.time(), self.name, cause)
         errors = self._records.setdefault(folder, ErrorRecord(folder))
         errors.add(entry)
-        with contextlib.suppress(OSError):  # it counts all the same
+        # If the record cannot be written, the entry still counts in memory.
+        with contextlib.suppress(OSError):
             await pause.patiently_async(folder, lambda: asyncio.to_thread(errors.sync))
         self.policy.convictions = errors.count(entry)
 
     def next_retry(self) -> Retry:
-        """Charge one start to the restart budget, and decide when it is due."""
+        """Charge one start to the restart budget, and return when that start is due or that the
+        process is parked."""
         self.policy.limits = self._limits()
         if not self.last_failure:
             self.policy.blameless = True
@@ -342,7 +415,7 @@ class SupervisedProcess(ABC):
         return replace(retry, reason=f"{retry.reason}; last: {self.last_failure}")
 
     async def back_off(self, retry: Retry, **fields: Any) -> None:
-        """Report the restart or the parking, then sleep until the start is due."""
+        """Emit the `Restart` or `Park` event for `retry`, and sleep until the next start is due."""
         if retry.parked:
             self.park(retry.reason + self.on_gpus(), retry.delay_s)
         elif self.last_failure:
@@ -352,17 +425,24 @@ class SupervisedProcess(ABC):
             await self.policy.pause(retry)
 
     def park(self, cause: str, delay_s: float | None) -> None:
+        """Mark the process as parked and report that. `delay_s` is the time until its retry, or
+        None if it is retried only on request."""
         self.policy.parked = True
         reasons = {"waits_for_node": self.waits_for_node, "blocked": self._blocked}
         waits: dict[str, Any] = {name: True for name, holds in reasons.items() if holds}
         ev.emit(self, ev.Park, phase="parked", cause=cause, delay_s=delay_s, **waits)
 
     def unpark(self, phase: str = "recovered") -> None:
+        """Tell the restart policy that the process works again, and report that if it
+        was parked."""
         if self.policy.recovered():
             ev.emit(self, ev.Park, phase=phase)
 
     def on_gpus(self) -> str:
-        """The end of a message about repeated failures, which may be a GPU's. Empty on a CPU."""
+        """Return a suffix that names the process's GPUs, for a message about repeated failures.
+
+        A faulty GPU may be their cause. The suffix is empty if the process uses no GPU.
+        """
         where = [f"{named(p.gpus)} of node {p.node}" for p in self.places if p.gpus]
         if self.gpus:
             where.append(named(self.gpus))
@@ -375,6 +455,7 @@ class SupervisedProcess(ABC):
         return "\n    ".join([f"{problem}; log: {self.log}", *last_lines(self.log, n_lines)])
 
     def emit(self, kind: Kind, **fields: Any) -> None:
+        """Emit an event with this process as its subject, and with its nodes on a cluster."""
         if nodes := [place.node for place in self.places if place.node]:
             fields["nodes"] = nodes
         self._events.emit(kind, subject=self.name, **fields)

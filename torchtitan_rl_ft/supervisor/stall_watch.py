@@ -58,8 +58,8 @@ async def keep_looking(look: Callable[[float], Awaitable[None]], interval_s: flo
         try:
             if not pause.cause():
                 await look(passed_s)
-        # An error, such as a full disk, must end neither the watch nor the role that runs it.
         except Exception:
+            # An error, such as a full disk, must end neither the watch nor the role that runs it.
             logger.exception("cannot check for hangs")
 
 

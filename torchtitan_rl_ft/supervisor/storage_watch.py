@@ -1,4 +1,9 @@
-"""Begins and ends the pauses of a job whose storage fails, and limits them (see storage/)."""
+"""Pauses the job while its storage fails, and ends the job if a pause lasts too long.
+
+This is the supervisor's half of the storage pause; storage/pause.py is the other processes' half. A
+pause begins when a test write to the run folder fails or stalls, or when a process posts a
+complaint on the board (storage/board.py). The supervisor then publishes the pause on that board.
+"""
 
 from __future__ import annotations
 
@@ -30,35 +35,49 @@ KEY = "recovery.storage_timeout_s"
 POLL_S = 0.1
 PROBE_S = 0.5
 QUIET_S = 1.0
-"""A pause ends after this long without a failure, so that one outage is one pause."""
+"""A pause ends only after this long without a failure, so that one outage does not become many
+short pauses."""
 
 STALL_S = 20.0
-"""A probe that takes this long has failed. A role may be silent for at least 30 s."""
+"""A test write that has not returned after this long counts as failed. That is shorter than the 30
+s for which a role may at least be silent, so the pause begins before a blocked role is killed."""
 
 
 class StorageWatch:
-    """Runs in threads, because storage that stalls also blocks the supervisor's event loop."""
+    """Begins and ends the pauses of one job.
+
+    It runs in threads of its own, because storage that stalls also blocks the supervisor's event
+    loop. `limit_s` is the longest pause, and 0 turns pausing off.
+    """
 
     def __init__(self, folder: RunFolder, limit_s: float) -> None:
         self._folder, self._limit_s, self._board = folder, limit_s, Board.of(folder.path)
         self._state: State | None = None
         self._stop = threading.Event()
-        self._probed: tuple[str, int] = ("", 0)  # the last probe's failure, and at which poll
+        self._probed: tuple[str, int] = ("", 0)
+        """The last test write's error, or "" if it succeeded, and the value of `_polls` when it
+        returned."""
         self._polls = 0
         self._failure, self._failed_s = "", 0.0
         self._start_failed_s: float | None = None
+        """When the job's start first failed because of the storage, if it has."""
         self._started = False
         self.outcome: JobOutcome | None = None
-        """Set once a pause has exceeded its limit."""
+        """How the job must end. It is set once a pause has exceeded its limit, and the supervisor
+        polls it."""
 
     @property
     def env(self) -> dict[str, str]:
-        """For the job's processes."""
+        """The environment variable by which the job's processes find the board."""
         return {BOARD_ENV: str(self._board.path)}
 
     def start_job(self, start: Callable[[], int], notifier: Notifier) -> int:
-        """Return the exit code of `start`, which checks, prepares and runs the job. Repeat it while
-        it fails for the storage before it is `watching`."""
+        """Call `start`, which checks, prepares and runs the job, and return its exit code.
+
+        If `start` fails because of the storage before it has entered `watching`, this waits and
+        calls it again. After the time limit, it returns the exit code that asks a scheduler to
+        requeue the job.
+        """
         output.protect()
         while True:
             try:
@@ -84,26 +103,41 @@ class StorageWatch:
             time.sleep(min(PROBE_S + waited_s / 10, pause.MAX_RETRY_S))
 
     def _start_failure(self, error: Exception) -> str:
-        """Empty unless waiting can help."""
+        """Describe the storage failure that stopped the start. Return an empty string if waiting
+        cannot help."""
         folder = self._folder.path
         why = storage_failure(error)
         if not why:
             return ""
-        if not isinstance(error, OSError):  # a refusal, which may be about another file system
+        # The start was refused with an error of our own, which may concern another file system.
+        # Wait only if the run folder itself fails.
+        if not isinstance(error, OSError):
             return self._probe()
-        if error.errno == errno.EROFS and not os.path.exists(folder):  # a wrong job.dump_folder
+        # The run folder cannot be created on a read-only file system, so job.dump_folder is
+        # probably wrong.
+        if error.errno == errno.EROFS and not os.path.exists(folder):
             return ""
         return f"{error.filename or folder}: {why}"
 
     def write_earlier_events(self) -> None:
-        """Append the events that the run's previous job could not write. Raises OSError."""
+        """Append to the event log the events that the run's previous job could not write, and left
+        on the board.
+
+        Raises OSError if the log cannot be read or written.
+        """
         if self._folder.events.stat().st_size:
             write_waiting(self._board, self._folder.events)
-        for path in self._board.events():  # of a run that was removed
+        # Any events that are still on the board belong to an earlier run in this folder, which was
+        # removed.
+        for path in self._board.events():
             path.unlink()
 
     @contextlib.contextmanager
     def watching(self, events: EventSink) -> Generator[None]:
+        """Watch the storage during the block, and pause the job whenever it fails.
+
+        If the job's start had to wait for the storage, that wait is reported to `events` first.
+        """
         self._started = True
         if self._start_failed_s is not None:
             _emit(events, ev.Verdict.PERSISTENT, self._waits())
@@ -133,13 +167,21 @@ class StorageWatch:
             self._board.close()
 
     def _keep_probing(self) -> None:
-        """Heartbeats and logs drop their errors, so an idle job would not notice an outage."""
+        """Test the storage periodically.
+
+        Heartbeats and logs ignore their write errors, so without this an idle job would not notice
+        an outage.
+        """
         while not self._stop.wait(PROBE_S):
             self._probed = self._probe(), self._polls
 
     def _probe(self) -> str:
+        """Write any buffered events and a test file to the run folder. Return the error in words,
+        or "" on success."""
         try:
-            if self._started:  # otherwise they may be those of a running job
+            # Before this job has started, the buffered events may belong to another job that still
+            # runs in this folder.
+            if self._started:
                 write_waiting(self._board, self._folder.events)
             probe(self._folder.path)
         except OSError as e:
@@ -154,8 +196,12 @@ class StorageWatch:
                 logger.warning("cannot watch the storage: %s", e)
 
     def _poll(self, events: EventSink) -> None:
+        """Look at the last test write and at the complaints, and then begin a pause, end it, or
+        give up."""
         assert self._state is not None
-        self._polls += 1  # unlike the clock, this stands still while the supervisor is stopped
+        # A stalled test write is timed in polls. Unlike the clock, their count stands still while
+        # the supervisor itself is stopped.
+        self._polls += 1
         failure, probed_at = self._probed
         if (self._polls - probed_at) * POLL_S > STALL_S:
             failure = f"{self._folder.path}: no answer for {STALL_S:g} s"
@@ -183,12 +229,14 @@ class StorageWatch:
         self._state = state
 
     def _waits(self) -> str:
+        """Return the message that announces a pause."""
         return (
             f"the storage fails ({self._failure}). The job is paused, and waits up to "
             f"{self._limit_s:g} s ({KEY}) for free space or a repair"
         )
 
     def _gives_up(self) -> str:
+        """Return the message with which the job ends after too long a pause."""
         return (
             f"the storage has failed for {self._limit_s:g} s ({KEY}): {self._failure}. Free space "
             "or repair it, then resume the run"
@@ -214,7 +262,8 @@ def _emit(events: EventSink, verdict: ev.Verdict, cause: str, lost_s: float = 0.
 
 
 def _say(line: str) -> None:
-    """The console follows the event log, which may be what fails."""
+    """Print a line directly to stderr. The console normally shows what it reads from the event log,
+    which may be on the failing storage."""
     if writable(sys.stderr):
         with contextlib.suppress(OSError):
             print(f"torchtitan: {line}", file=sys.stderr, flush=True)

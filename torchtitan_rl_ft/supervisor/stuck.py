@@ -1,9 +1,10 @@
-"""Processes that SIGKILL cannot end. A failed GPU leaves them waiting in its driver.
+"""Records the processes that SIGKILL cannot end, as when a failed GPU leaves them waiting in its
+driver.
 
-Such a process runs no more code, but it keeps its GPUs, locks and ports, perhaps until the host
-restarts. The job continues without it, and starts nothing that needs what it holds. The supervisor,
-serving and later jobs may want the same GPUs, so each stuck process of this host gets a file in the
-run folder.
+Such a *stuck* process runs no more code, but it keeps its GPUs, locks and ports, perhaps until the
+host restarts. The job continues without it, and starts nothing that needs what it holds. The
+supervisor, serving and later jobs may all want the same GPUs, so the stuck processes of this host
+are recorded in files in the run folder. supervisor/process.py writes and consults these records.
 """
 
 from __future__ import annotations
@@ -25,19 +26,23 @@ FOLDER_NAME = "stuck"
 
 
 def named(gpus: Sequence[str]) -> str:
-    """For example "GPU 3" or "GPUs 0, 1"."""
+    """Name GPUs for a message, as in "GPU 3" or "GPUs 0, 1"."""
     noun = "GPUs" if len(gpus) > 1 else "GPU"
     return f"{noun} {', '.join(gpus)}"
 
 
 @dataclass(frozen=True)
 class Stuck:
-    """The processes that one incarnation of a role has left on one host."""
+    """The processes of one incarnation of a role that have survived SIGKILL on one host, and what
+    they hold."""
 
     processes: Sequence[ProcessId]
     gpus: Sequence[str] = ()
-    node: str = ""  # empty for this host
-    locks_of: str = ""  # the role that needs their locks and ports, if any
+    node: str = ""
+    """The name of their node in a cluster, or "" for this host."""
+    locks_of: str = ""
+    """The role that cannot start again while they hold its locks and ports, or "" if there is none.
+    """
 
     def __str__(self) -> str:
         pids = ", ".join(str(target.pid) for target in self.processes)
@@ -50,14 +55,16 @@ class Stuck:
 
 
 def record(run: RunFolder, stuck: Stuck) -> None:
-    """Store processes of this host."""
+    """Store stuck processes of this host in the run folder, for `in_the_way`. A storage error is
+    ignored."""
     name = f"{socket.gethostname()}.{stuck.processes[0].pid}"
     with unless_storage_fails():
         write_atomic(run.path / FOLDER_NAME / name, msgspec.json.encode(stuck))
 
 
 def in_the_way(run: RunFolder, role: str, gpus: Sequence[str]) -> Stuck | None:
-    """The processes that keep `role` from starting on these GPUs of this host, if any."""
+    """Return the stuck processes that keep `role` from starting on these GPUs of this host, or
+    None."""
     with unless_storage_fails():
         for stuck in _lasting(run):
             if stuck.locks_of == role or not set(gpus).isdisjoint(stuck.gpus):
@@ -66,10 +73,12 @@ def in_the_way(run: RunFolder, role: str, gpus: Sequence[str]) -> Stuck | None:
 
 
 def _lasting(run: RunFolder) -> Iterator[Stuck]:
+    """Yield the records of this host that still have a stuck process."""
     folder = run.path / FOLDER_NAME
     for name in names_in(folder, f"{socket.gethostname()}."):
         with contextlib.suppress(msgspec.DecodeError):
             stuck = msgspec.json.decode(read_small(folder / name), type=Stuck)
-            # After a reboot, a running process may have the same pid and start time.
+            # The process must also still be exiting. After a reboot, a healthy process may have the
+            # same pid and start time.
             if any(target.alive() and not can_run(target) for target in stuck.processes):
                 yield stuck

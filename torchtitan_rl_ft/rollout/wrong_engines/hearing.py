@@ -1,9 +1,13 @@
-"""The second computation, which convicts or clears a suspected engine.
+"""Tests the engines after a suspicious log-prob gap, to find out whether one of them is wrong.
 
-All engines take the same test: they continue the suspicious prompts from the weights that the
-trainers hold. A peer that passes shows that neither the trainers, nor those prompts, nor the age of
-a sample explains another engine's gap. The accused samples are the worst of many, so they are no
-part of that test.
+This test is called a *hearing*, and the samples that raised the suspicion are the *accused*. Every
+engine continues the suspicious prompts with the weights that the trainers hold, and the trainers
+score these continuations. If one engine passes and another fails, then neither the trainers, nor
+the prompts, nor the age of a sample can explain the failure. The accused samples themselves do not
+count in this test, because they were picked as the worst of many.
+
+guard.py calls `hear`, and acts on its finding. journal/specimens.py defines gap, source and
+specimen.
 """
 
 from __future__ import annotations
@@ -22,7 +26,8 @@ from torchtitan_rl_ft.rpc.serving import Examine
 from torchtitan_rl_ft.version import Version
 
 MAX_SAMPLES = 32
-"""Limits the continuations of all engines together, because every trainer group scores them."""
+"""The most continuations in one round, over all engines together. It is small because every trainer
+group has to score all of them."""
 
 ANSWER_TIMEOUT_S = 120.0
 RETRY_S = 1.0
@@ -30,24 +35,35 @@ RETRY_S = 1.0
 
 @dataclass(frozen=True)
 class Finding:
+    """The result of a hearing. Engines are named by their source, which identifies
+    one incarnation."""
+
     wrong: dict[str, float] = field(default_factory=dict)
-    """The gap of each source that fails the test while a peer passes."""
+    """The sources that fail the test while a peer passes it, each with its mean gap in the test."""
 
     erred: dict[str, float] = field(default_factory=dict)
-    """The gap of each source whose accused samples are wrong beyond doubt."""
+    """The sources whose accused samples are wrong beyond doubt, even if they pass the test now.
+    Each has the mean gap of those samples' first tokens."""
 
     doubtful: bool = False
-    """Whether some samples stand out, which a healthy engine's can too."""
+    """Whether some samples have an unusually large gap. That alone blames no engine, because it
+    also happens to healthy ones."""
 
     peer_gap: float = 0.0
-    """That of the engines that pass."""
+    """The mean gap of the engines that pass the test."""
 
     agrees: bool = False
-    """Whether some engine is within the tolerance of some trainer group."""
+    """Whether at least one engine's mean gap in the test is within the tolerance of at least one
+    trainer group."""
 
 
 def suspicious(specimens: Sequence[Specimen], scores: Scores, excused: float) -> list[int]:
-    """The indices of the specimens whose gap calls for a hearing, the largest first."""
+    """Return the indices of the specimens whose mean gap calls for a hearing, with the largest gap
+    first.
+
+    A gap must exceed both the trainer's tolerance and `excused`, a level that recent false alarms
+    have set. Specimens from older weights have a higher minimum.
+    """
     means = {i: fmean(gaps) for i, gaps in enumerate(scores.gaps) if gaps}
     limit = max(scores.limit, excused)
     stale_limit = max(limit, thresholds.STALE_GAP)
@@ -56,7 +72,12 @@ def suspicious(specimens: Sequence[Specimen], scores: Scores, excused: float) ->
 
 
 def prompt_of(specimen: Specimen, gaps: Sequence[float]) -> list[int]:
-    """The tokens before the one with the largest gap, or fewer, to leave room for the test."""
+    """Return the prompt with which to test the engines: the specimen's tokens before the one with
+    the largest gap.
+
+    If that token is near the end, the prompt is cut earlier, to leave room for the test's
+    continuation.
+    """
     left = max(thresholds.TEST_TOKENS, len(gaps) - gaps.index(max(gaps)))
     return specimen.tokens[: -min(left, len(gaps))]
 
@@ -64,9 +85,15 @@ def prompt_of(specimen: Specimen, gaps: Sequence[float]) -> list[int]:
 def decide(
     accused: Sequence[Specimen], continued: Sequence[Specimen], answers: Iterable[Scores]
 ) -> Finding:
-    """Judge one round of the test. Each answer scores `accused` and then `continued`.
+    """Judge one round of the test from the trainer groups' scores.
 
-    Naming an engine needs every trainer group, except one that alone agrees with no engine.
+    An engine is blamed only if every trainer group blames it. A group that agrees with no engine
+    may be faulty itself, so it is ignored if another group does agree with one.
+
+    Args:
+        accused: The samples that raised the suspicion.
+        continued: The engines' continuations in this round.
+        answers: Each trainer group's scores of `accused` followed by `continued`.
     """
     findings = [_finding(accused, continued, scores) for scores in answers]
     agreeing = [finding for finding in findings if finding.agrees]
@@ -79,6 +106,8 @@ def decide(
 
 
 def _finding(accused: Sequence[Specimen], continued: Sequence[Specimen], scores: Scores) -> Finding:
+    """Judge one round of the test from a single trainer group's scores. If no engine passes, none
+    is blamed."""
     tested = _by_source(zip(continued, scores.gaps[len(accused) :], strict=True))
     agrees = any(fmean(gaps) <= scores.limit for gaps in tested.values())
     limit = scores.limit if agrees else max(scores.limit, thresholds.GROSS_GAP)
@@ -88,13 +117,16 @@ def _finding(accused: Sequence[Specimen], continued: Sequence[Specimen], scores:
     peer_gap = fmean(gap for source in passed for gap in tested[source])
 
     def bar(gaps: list[float], contrast: float = thresholds.CONTRAST) -> float:
+        """Return the mean above which `gaps` stand out, both from the tolerance and from the
+        engines that pass."""
         return max(allowed_gap(limit, len(gaps)), contrast * peer_gap)
 
     wrong = {source: fmean(gaps) for source, gaps in tested.items() if _trimmed(gaps) > bar(gaps)}
 
     earlier = list(zip(accused, scores.gaps, strict=False))
     fresh = [(specimen, gaps) for specimen, gaps in earlier if specimen.fresh]
-    # Neither outliers nor a gap that grows along an answer move the median of its first tokens.
+    # Judge the accused samples by the median gap of their first tokens. A healthy engine can have
+    # outliers, or a gap that grows along an answer, and neither moves that median.
     first_tokens = [(specimen, gaps[: thresholds.TEST_TOKENS]) for specimen, gaps in fresh]
     erred = {}
     for source, gaps in _by_source(first_tokens).items():
@@ -105,23 +137,27 @@ def _finding(accused: Sequence[Specimen], continued: Sequence[Specimen], scores:
     fresh_stand_out = any(fmean(gaps) > bar(gaps) for gaps in _by_source(fresh).values())
     doubtful = bool(wrong or erred) or fresh_stand_out
     for source, gaps in _by_source(earlier).items():
-        # it has ended, so nothing shows that age is the cause
+        # An engine that has ended cannot take the test, so nothing shows that the age of its
+        # samples explains a gross gap.
         has_ended = source not in tested and source != UNKNOWN
         if has_ended and fmean(gaps) > max(thresholds.GROSS_GAP, bar(gaps)):
             doubtful = True
 
+    # Blaming an engine's samples takes a peer that has passed and whose own samples are not blamed.
     if passed <= erred.keys():
         erred = {}
     return Finding(wrong, erred, doubtful, peer_gap, agrees)
 
 
 def _trimmed(gaps: list[float]) -> float:
-    """The mean without one outlier for each continuation."""
+    """Return the mean gap without the largest values, of which one is dropped per continuation as a
+    possible outlier."""
     return fmean(sorted(gaps, reverse=True)[len(gaps) // thresholds.TEST_TOKENS :])
 
 
 def _by_source(scored: Iterable[tuple[Specimen, list[float]]]) -> dict[str, list[float]]:
-    """Pool the gaps of each source. Equal samples round alike and count once."""
+    """Pool the per-token gaps of each source. Identical samples have the same rounding errors, so
+    they count only once."""
     found: dict[str, dict[tuple[int, ...], list[float]]] = {}
     for specimen, gaps in scored:
         if gaps:
@@ -132,12 +168,24 @@ def _by_source(scored: Iterable[tuple[Specimen, list[float]]]) -> dict[str, list
 async def hear(
     context: RolloutContext, tip: Version, accused: list[Specimen], prompts: list[list[int]]
 ) -> Finding | None:
-    """Test the engines. One is wrong only if it fails every round. Returns None if the trainers
-    or serving could not take part."""
+    """Test all engines, and return the finding. An engine is found `wrong` only if it fails every
+    round.
+
+    Args:
+        context: Gives access to serving and to the trainer groups.
+        tip: The version that the trainers hold, with which the engines must generate.
+        accused: The samples that raised the suspicion.
+        prompts: The prompts to continue, with the most suspicious first.
+
+    Returns:
+        The finding, or None if the trainers or serving could not take part.
+    """
     rollout = context.config.rollout
     n_prompts = thresholds.ENOUGH_TOKENS // thresholds.TEST_TOKENS
     distinct_prompts = [list(prompt) for prompt in dict.fromkeys(map(tuple, prompts))]
-    longest = max(len(specimen.tokens) for specimen in accused)  # an evaluation's can be longer
+    # An evaluation's samples can be longer than the limits for training, so allow for the longest
+    # accused one.
+    longest = max(len(specimen.tokens) for specimen in accused)
     request = Examine(
         history_id=tip.history_id,
         prompts=(distinct_prompts * n_prompts)[:n_prompts],
@@ -160,7 +208,12 @@ async def hear(
 async def _round(
     context: RolloutContext, tip: Version, accused: list[Specimen], request: Examine
 ) -> Finding | None:
-    """If no engine agrees with the trainers and another one is starting, this waits for it."""
+    """Run one round of the test: the engines continue the prompts, and all trainer groups score the
+    results.
+
+    If no engine agrees with the trainers while another engine is still starting, this waits to test
+    that one too. Returns None if the round could not be held.
+    """
     scoring, temperature = context.ledger.scoring, request.temperature
     finding = None
     heard = set()

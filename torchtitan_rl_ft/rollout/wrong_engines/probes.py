@@ -1,4 +1,10 @@
-"""Chooses specimens among the samples that no training pass sees. Each costs a forward pass."""
+"""Chooses which samples a trainer checks among those that no training pass sees.
+
+A badly broken engine gets every answer wrong, so its prompt groups have equal rewards and are never
+trained. The same blind spot covers masked, filtered and evaluated samples. So guard.py has a
+trainer group score a few of them. Such a check is a *probe*, and each *specimen* (a token sequence
+with the engine's log-probs) in it costs a forward pass.
+"""
 
 from __future__ import annotations
 
@@ -13,23 +19,37 @@ from torchtitan_rl_ft.rollout.wrong_engines.origins import GroupOrigin, spans_of
 from torchtitan_rl_ft.samples import logprob_temperature
 
 TIME_SHARE, FIRST_ALLOWANCE_S = 0.002, 0.25
-"""Optional probes stop when all probes have taken this share of the time, plus the allowance."""
+"""The time budget for probes is `TIME_SHARE` of the elapsed time, plus `FIRST_ALLOWANCE_S`.
+Optional specimens are added only while that budget lasts."""
 
 MAX_OPTIONAL = 16
+"""The most optional specimens that are checked for one batch."""
+
 WORST_ANSWERS = 2
+"""How many of each engine's lowest-rewarded answers are checked after an evaluation."""
 
 
 class BatchProbes:
+    """Chooses the specimens to check before each training step, within a time budget.
+
+    With `optional=False`, it chooses only the specimens that are needed to cover every engine.
+    """
+
     def __init__(self, optional: bool, mono_s: Callable[[], float] = clock.real) -> None:
         self._optional, self._mono_s = optional, mono_s
         self._began_s = mono_s()
         self._spent_s = 0.0
         self._each_s = FIRST_ALLOWANCE_S
+        """The time that one specimen took in the last probe."""
         self._lowest, self._highest = math.inf, -math.inf
+        """The lowest and the highest reward seen so far."""
 
     def choose(self, groups: Sequence[GroupOrigin]) -> list[Specimen]:
-        """One specimen of each source that the training pass will not see, unless all its answers
-        have the best reward so far. Then as many more as time allows, the worst and newest first.
+        """Return the specimens to check from these prompt groups.
+
+        Each source (an incarnation of an engine) that the training pass will not see gets one
+        specimen, unless all its answers have the best reward so far. More specimens follow as far
+        as the time budget allows. Unsolved groups come first, and among them the newest.
         """
         rewards = [reward for group in groups for reward in group.rewards]
         self._lowest = min([self._lowest, *rewards])
@@ -48,10 +68,16 @@ class BatchProbes:
         return [*needed, *others[: max(0, room)]]
 
     def charge(self, specimens: int, took_s: float) -> None:
+        """Charge the time that a probe of this many `specimens` has taken to the budget."""
         self._spent_s += took_s
         self._each_s = max(took_s / specimens, 1e-6)
 
     def _solved(self, group: GroupOrigin) -> bool:
+        """Return whether even the group's worst answer has the best reward seen so far, which a
+        broken engine would hardly earn.
+
+        While all rewards so far are equal, they show nothing, and no group counts as solved.
+        """
         if not group.rewards:
             return False
         rewards_vary = self._lowest < self._highest
@@ -59,15 +85,21 @@ class BatchProbes:
 
 
 class EvaluationProbes:
-    """Keeps specimens of each source's worst answers, and of its last one."""
+    """Collects specimens during an evaluation: each source's lowest-rewarded answers, and its last
+    answer.
+
+    They are checked before the evaluation's result is recorded.
+    """
 
     def __init__(self) -> None:
         self._worst: dict[str, list[tuple[float, Specimen]]] = {}
         self._last: dict[str, Specimen] = {}
 
     def add(self, episode: Episode, sampling: Sampling) -> None:
+        """Consider a finished episode. One without a reward ranks as the worst."""
         temperature = logprob_temperature(sampling.temperature, sampling.top_k)
-        # With top_k = 1, SGLang applies the temperature only beside requests that are not greedy.
+        # With top_k = 1, SGLang applies the temperature to the log-probs only if the batch also has
+        # requests that are not greedy. A trainer cannot reproduce such log-probs, so skip them.
         if sampling.temperature not in (0, temperature):
             return
         reward = episode.reward
@@ -85,5 +117,7 @@ class EvaluationProbes:
             self._worst[source] = ranked[:WORST_ANSWERS]
 
     def specimens(self) -> list[Specimen]:
+        """Return the specimens to check: the worst answers, and each source's last one unless it is
+        among them."""
         worst = [specimen for ranked in self._worst.values() for _, specimen in ranked]
         return [*worst, *(last for last in self._last.values() if last not in worst)]

@@ -1,8 +1,11 @@
 """Measures how fast each engine generates, and decides how much less work a slow one gets.
 
-An engine is compared with the others of its group. A slow one is *spared*: its samples weigh more
-when the least busy engine is chosen. With little work, its pace no longer compares with its peers',
-so now and then it gets a full share until the next verdict.
+The router calls `EnginePace`, and liveness/pace.py compares each engine with the others of its
+group. A slow engine is *spared*: each of its samples counts as several when the least busy engine
+is chosen. But the speed of an engine with little work cannot be compared with its peers'. So after
+a *rest* of some rounds it gets a full load again, which shows whether it has recovered.
+
+A *step* here is one period of measurement. It normally matches the generation for a training step.
 """
 
 from __future__ import annotations
@@ -24,28 +27,39 @@ from torchtitan_rl_ft.serving.sampling.lanes import LaneRequest
 from torchtitan_rl_ft.storage import pause
 
 LONGEST_STEP_S = 600.0
-"""Without new versions, a step is taken to last this long."""
+"""A step ends after this long at the latest, so that engines are compared even if no new version
+arrives."""
 
 SLICE_S = 20.0
-"""While several engines work, a longer step counts as several of this length. Moves keep their
-loads alike over such a time, so they compare well, and a slow one is found within the step."""
+"""While several engines are working, a longer step is cut into steps of this length. Moving samples
+between engines keeps their loads alike over such a time, so they compare well, and a slow engine is
+found before the batch is complete."""
 
 MAX_WEIGHT = 1e6
 
 SAMPLE_TOKENS = 256
-"""Starting and ending a sample costs at most as much as computing this many tokens."""
+"""The overhead of starting and ending a sample is taken to cost at most as much as generating this
+many tokens."""
 
 _PASSES = 1
-"""The position of that unit in an engine's `Effort.work`."""
+"""The index of the count of forward passes in an engine's `Effort.work` (see `_Meter.take`)."""
 
 
 @dataclass
 class _Sparing:
+    """How much a slow engine is spared, and for how long."""
+
     weight: float
+    """How many samples on a healthy engine each of this engine's samples counts as."""
     rest: int = FIRST_REST
+    """The length of the current rest, in rounds. It doubles each time that a full load shows the
+    engine still slow."""
     rounds_left: int = FIRST_REST
+    """The rounds that remain of the rest. At 0, the engine gets a full load."""
 
     def update(self, name: str, judged: Round) -> None:
+        """Advance by one round: count down or end the rest, begin a longer one, or raise the
+        weight."""
         slowdown = judged.slowdowns.get(name)
         slow = slowdown is not None and slowdown.least >= NORMAL
         if not self.rounds_left:
@@ -56,7 +70,9 @@ class _Sparing:
             self.rounds_left = 0
         else:
             self.rounds_left -= 1
-        if slow:  # A smaller batch has not helped if it still finishes last, or has longer passes.
+        # If the engine still finishes last or has longer passes than every peer, its smaller load
+        # has not helped enough. Spare it more by that factor.
+        if slow:
             own = judged.efforts[name]
             peers = [effort for peer, effort in judged.efforts.items() if peer != name]
             late = max(
@@ -69,24 +85,35 @@ class _Sparing:
 
 @dataclass(slots=True)
 class _Meter:
-    """The work of one engine incarnation in this step."""
+    """Counts the work of one engine incarnation in the current step."""
 
     engine: Engine
     number: int
+    """A number that identifies this incarnation to `Pace`."""
     sparing: _Sparing | None = None
     heard_s: float = float("-inf")
+    """When the engine last sent tokens."""
     busy_s: float = 0.0
-    passes: int = 0  # of the model, since the start; each gives every running sample a token
+    passes: int = 0
+    """The estimated number of forward passes since the engine's start. Each pass gives every
+    running sample one token."""
     earlier_passes: int = 0
+    """The value of `passes` when the current step began."""
     tokens: int = 0
     samples: int = 0
-    attended: int = 0  # pairs of a new token and an earlier one
+    attended: int = 0
+    """The attention work of decoding: for each new token, the number of tokens before it."""
     prefilled: int = 0
     prefill_attended: int = 0
+    """The attention work of prefill, counted in the same way as `attended`."""
 
     def take(self) -> Effort:
-        """Each unit weighs one kind of work as highly as is plausible. New samples and prefill are
-        no units by themselves, as they can be 0. Prefill costs no more per token than decoding."""
+        """Return the engine's effort in this step, and reset the counters for the next step.
+
+        Each unit of work gives one kind of cost the highest weight that is plausible. New samples
+        and prefilled tokens can be 0 in a step, so they are no units by themselves, but are added
+        to the decoded tokens. A prefilled token is taken to cost no more than a decoded one.
+        """
         tokens, starts = self.tokens, SAMPLE_TOKENS * self.samples
         decode = tokens, self.passes - self.earlier_passes, self.attended, tokens + starts
         both = tokens + self.prefilled, self.attended + self.prefill_attended
@@ -98,26 +125,38 @@ class _Meter:
 
 
 class EnginePace:
+    """Times the engines from the token streams that the router receives, and weights the
+    slow ones."""
+
     def __init__(self, events: EventSink, clock: Callable[[], float]) -> None:
         self._events, self._clock = events, clock
         self._paused_s = pause.paused_s()
         self._meters: dict[str, _Meter] = {}
         self._numbers = itertools.count()
         named = slow_parts.still_named(events)
-        self._paces: dict[str, Pace] = defaultdict(lambda: Pace(named))  # by engine group
+        self._paces: dict[str, Pace] = defaultdict(lambda: Pace(named))
+        """One comparison for each engine group, because only the engines of one group should be
+        equally fast."""
         self._version = 0
         self._step_began_s = clock()
         self._was_idle = False
 
     def weight(self, server: Server) -> float:
-        """How many samples on a healthy engine each of its samples counts as."""
+        """Return how many samples on a healthy engine each sample on `server` counts as. It is 1
+        unless the engine is being spared."""
         sparing = self._meter(server.engines[-1]).sparing
         return sparing.weight if sparing and sparing.rounds_left else 1.0
 
     def listen(self, attempt: LaneRequest, prompt_tokens: int) -> Callable[[Leg, int], None]:
-        """Call this before a request is sent. Call the result for each message with new tokens,
-        with their number, once `attempt.heard_s` is its time."""
+        """Start measuring a request. Call this just before the request is sent.
+
+        Returns:
+            A callback for each message with new tokens. It takes the `Leg`, which is this engine's
+            work on one sample, and the number of new tokens. Set `attempt.heard_s` to the message's
+            time before calling it.
+        """
         destination = attempt.destination
+        # For each leg, this is the engine's pass count just before the leg's first token.
         first_pass: dict[Leg, int] = {}
         last_heard_in_step: dict[Leg, float] = {}
         version = destination.version or 0
@@ -128,20 +167,24 @@ class EnginePace:
         passes_before = {meter.number: meter.passes for meter in meters}
 
         def heard(leg: Leg, new: int) -> None:
-            meter = self._meter(destination.engines[-1])  # a pair's decode engine
+            # For a prefill/decode pair, the work is counted on the decode engine, which comes last.
+            meter = self._meter(destination.engines[-1])
             since_s, tokens = meter.heard_s, leg.tokens
             if attempt.sent_s > since_s:
                 since_s = max(since_s, _busy_since_s(meter.engine, attempt))
             meter.busy_s += attempt.heard_s - since_s
             meter.heard_s = attempt.heard_s
             context = prompt_tokens + len(leg.draft.output_ids) - new
-            if leg not in first_pass:  # it may have waited in the engine's queue
+            # This is the leg's first message. The leg may have waited in the engine's queue, so its
+            # first pass can be later than the one at which the request was sent.
+            if leg not in first_pass:
                 first_pass[leg] = max(passes_before.get(meter.number, 0), meter.passes - tokens)
                 prefilled = max(0, context - leg.cached_tokens)
                 meter.samples += 1
                 meter.prefilled += prefilled
                 meter.prefill_attended += prefilled * (context - prefilled // 2)
-            # a full cache may have sent it back to the queue
+            # A full KV cache may have sent the leg back to the queue, where it missed passes. So
+            # its first pass is estimated again once per step.
             if last_heard_in_step.get(leg) != self._step_began_s:
                 last_heard_in_step[leg] = self._step_began_s
                 first_pass[leg] = max(first_pass[leg], meter.passes - tokens)
@@ -156,29 +199,43 @@ class EnginePace:
         return heard
 
     def request_ended(self, idle: bool) -> None:
-        """A step ends with a new version, and before that when the engines first become `idle`."""
+        """End the step if this request was the last one running, or if the step has lasted too
+        long.
+
+        `idle` says that no engine has work left. That ends a step only once per version. Otherwise
+        the step ends in `listen`, with the first request for a new version.
+        """
         first_idle = idle and not self._was_idle
         if first_idle or self._clock() - self._step_began_s >= LONGEST_STEP_S:
             self._was_idle |= idle
             self._end_step()
 
     def _peers_work(self, meter: _Meter) -> bool:
-        """The time that an engine works alone must be judged together with its peers' work."""
+        """Return whether another engine of the same group is generating.
+
+        A step is cut only then, because the time in which an engine works alone must be judged
+        together with its peers' earlier work.
+        """
         others = (other.engine for other in self._meters.values() if other is not meter)
         return any(e.in_flight and e.group.name == meter.engine.group.name for e in others)
 
     def _meter(self, engine: Engine) -> _Meter:
+        """Return the meter of the engine, and start a new one if the engine is a
+        new incarnation."""
         meter = self._meters.get(engine.name)
         if meter is None or meter.engine is not engine:
             meter = self._meters[engine.name] = _Meter(engine, next(self._numbers))
         return meter
 
     def _end_step(self) -> None:
+        """Hand each engine's effort to its group's comparison, and act on the findings."""
         self._step_began_s = self._clock()
         self._meters = {n: m for n, m in self._meters.items() if not m.engine.gone.is_set()}
         before_s, self._paused_s = self._paused_s, pause.paused_s()
         for name, meter in self._meters.items():
-            if self._paused_s != before_s:  # the engines worked while the clock stood still
+            # A storage pause fell into this step. The engines worked while the clock stood still,
+            # so the measurement is discarded.
+            if self._paused_s != before_s:
                 meter.take()
             elif meter.tokens:
                 self._paces[meter.engine.group.name].add(name, meter.number, meter.take())
@@ -189,9 +246,12 @@ class EnginePace:
                     self._act(meter, finding, judged)
 
     def _act(self, meter: _Meter, finding: Finding, judged: Round) -> None:
+        """Report a finding, and begin, adjust or end the sparing of its engine."""
         if meter.engine.plan.external_url is None:
             slow_parts.report(self._events, finding)
-        elif meter.sparing is None:  # no fault: it may be smaller, or have other clients
+        elif meter.sparing is None:
+            # A slow external engine gets one warning instead of a fault, because it may just be a
+            # smaller machine or have other clients.
             cause = f"{finding.part} gets less work, because {slow_parts.describe(finding)}"
             ev.emit(self._events, ev.Warn, cause=cause)
         if finding.cleared:
@@ -203,10 +263,11 @@ class EnginePace:
 
 
 def _pass_s(effort: Effort) -> float:
+    """Return the mean time of one forward pass."""
     return effort.seconds / max(1, effort.work[_PASSES])
 
 
 def _busy_since_s(engine: Engine, attempt: LaneRequest) -> float:
-    """When the oldest open request of the engine was sent."""
+    """Return when the oldest request that is still open on the engine was sent."""
     own = (a for a in attempt.lane.attempts if any(e is engine for e in a.destination.engines))
     return next(own, attempt).sent_s

@@ -1,8 +1,14 @@
-"""Measures each engine's log-prob gap in the training pass, and objects if one stands out.
+"""Compares the engines' log-probs with the trainer's, and refuses the step if one engine stands
+out.
 
-Every rank sums the gaps of its tokens in *cells*: one for each source, version and prompt group.
-The sums travel with the coverage vector, so all groups object or none does. The verdict is
-rollout's (rollout/wrong_engines/). journal/specimens.py defines the terms.
+A token's *gap* is the absolute difference between the two log-probs. The training pass computes the
+trainer's anyway, so this costs no extra pass. Every rank sums the gaps of its tokens in *cells*:
+one for each source (an incarnation of an engine), version and prompt group. The sums go into the
+guards' table (numeric.py), which all groups receive, so either all groups object to the step or
+none does.
+
+An objection is only a suspicion. Rollout then tests the engines, and gives the verdict
+(rollout/wrong_engines/). journal/specimens.py defines the other terms.
 """
 
 from __future__ import annotations
@@ -21,32 +27,61 @@ from torchtitan_rl_ft.liveness.thresholds import CONTRAST, LONE_STALE_GAP, STALE
 from torchtitan_rl_ft.trainer.losses.rows import BEHAVIOUR_LOGPROB, OLD_LOGPROB, WEIGHT, MicroBatch
 
 COLUMNS, CELLS = "engine gaps", 256
-WIDTH = 1 + 2 * CELLS  # the limit, each cell's sum of gaps, and its tokens
+WIDTH = 1 + 2 * CELLS
+"""The length of a rank's row: the limit on the mean gap, then each cell's sum of gaps, and then
+each cell's count of tokens."""
+
 NO_LIMIT = 1e30
+"""A finite stand-in for an infinite limit, for a batch to which the trainers must not object."""
 
 SPECIMENS, SUSPECTS = 16, 4
+"""An objection names at most `SUSPECTS` suspects, and sends at most `SPECIMENS` token sequences for
+each."""
 
 
 class Suspect(NamedTuple):
+    """A source whose tokens of one version have a suspiciously large gap."""
+
     source: str
-    cells: list[int]  # the worst first
-    fresh: bool  # or as good as fresh
+    cells: list[int]
+    """The cells that show the gap, in descending order of their mean gap."""
+    fresh: bool
+    """Whether the age of the weights cannot explain the gap. Either the tokens came from the
+    trainer's current weights, or the gap is far beyond that of other engines' tokens of the same
+    age."""
 
 
 class EngineGaps:
+    """Measures the engines' gaps on one rank.
+
+    In each attempt, the trainer calls `begin`, then `record` for each micro-batch, and puts `row`
+    into the guards' table. `objection` then reads the table that all ranks have filled.
+    """
+
     def __init__(self, limit: Callable[[], float], temperature: float) -> None:
-        """`limit` returns the mean gap that rounding explains."""
+        """`limit` returns the largest mean gap that rounding can explain. `temperature` is the one
+        at which the log-probs are computed."""
         self._limit, self._temperature = limit, temperature
         self._key: object = None
         self._origins = Origins()
-        self._cells: dict[tuple[str, int], list[int]] = {}  # by source and version
-        self._starts = self._cell_of = np.zeros(0, np.int64)  # by span
-        self._own = np.zeros((2, 0))  # this rank's sum and tokens, by span
-        self._sums = self._tokens = np.zeros(CELLS)  # of all ranks
+        self._cells: dict[tuple[str, int], list[int]] = {}
+        """The cells that belong to each pair of source and version."""
+        # For each span, these hold its first token's index in the batch, and its cell. A span is a
+        # run of tokens from one source.
+        self._starts = self._cell_of = np.zeros(0, np.int64)
+        self._own = np.zeros((2, 0))
+        """For each span, this rank's sum of gaps (row 0) and its count of tokens (row 1)."""
+        # For each cell, these hold the sum of gaps and the count of tokens over all ranks of all
+        # groups.
+        self._sums = self._tokens = np.zeros(CELLS)
         self.suspects: list[Suspect] = []
 
     def begin(self, key: object, batch: SealedBatch, origins: Origins) -> None:
-        """Start an attempt. It may reuse the pass of an earlier one with the same `key`."""
+        """Start an attempt at `batch`, whose tokens come from `origins`.
+
+        If `key` is that of the previous attempt, the recorded gaps are kept, because the trainer
+        may reuse that attempt's forward pass.
+        """
         self._origins, self.suspects = origins, []
         if key == self._key:
             return
@@ -56,6 +91,7 @@ class EngineGaps:
         self._assign_cells(origins.spans)
 
     def _locate_spans(self, batch: SealedBatch, spans: list[Span]) -> None:
+        """Find where each span begins and ends in the batch's token array."""
         group_ids, first_samples = np.unique(batch.arrays["group_ids"], return_index=True)
         first_sample_of = dict(zip(group_ids, first_samples, strict=True))
         offsets = batch.arrays["sample_offsets"]
@@ -65,13 +101,18 @@ class EngineGaps:
         self._order = np.argsort(self._starts)
 
     def _assign_cells(self, spans: list[Span]) -> None:
+        """Divide the cells evenly among the pairs of source and version, and give each span its
+        prompt group's cell."""
         group_numbers: dict[tuple[str, int], dict[int, int]] = defaultdict(dict)
         for span in spans:
             numbers = group_numbers[span.source, span.version]
             numbers.setdefault(span.group_id, len(numbers))
-        each = max(1, CELLS // max(1, len(group_numbers)))  # further groups share these cells
+        # Each pair gets this many cells. If it has more prompt groups than that, several share a
+        # cell.
+        each = max(1, CELLS // max(1, len(group_numbers)))
         keys = list(group_numbers)[:CELLS]
         self._cells = {key: list(range(i * each, (i + 1) * each)) for i, key in enumerate(keys)}
+        # A span whose pair got no cells keeps the index CELLS, which `row` leaves out.
         self._cell_of = np.full(len(spans), CELLS)
         for i, span in enumerate(spans):
             key = (span.source, span.version)
@@ -79,16 +120,22 @@ class EngineGaps:
                 self._cell_of[i] = cells[group_numbers[key][span.group_id] % each]
 
     def forget(self) -> None:
-        """Reuse no earlier pass, because its weights were corrupt."""
+        """Make the next `begin` discard the recorded gaps, because the weights that gave them were
+        corrupt."""
         self._key = None
 
     def record(self, rows: MicroBatch, logprobs: torch.Tensor) -> None:
-        """Take a micro-batch's log-probs, on the host. A repeated pass replaces the earlier one."""
+        """Record the gaps of one micro-batch, given the trainer's `logprobs` in host memory.
+
+        Computing the same spans again replaces their earlier gaps instead of adding to them.
+        """
         if not len(self._starts):
             return
         labels, tokens = rows.labels_BAC[0].numpy(), rows.tokens_A
         own = logprobs.flatten()[: len(tokens)].float().numpy()
         old = labels[:, OLD_LOGPROB]
+        # After the batch's first update the weights have moved, so use the log-probs from before
+        # that update. They are NaN during the first update itself.
         gaps = np.abs(np.where(np.isnan(old), own, old) - labels[:, BEHAVIOUR_LOGPROB])
         spans = self._order[np.searchsorted(self._starts, tokens, "right", self._order) - 1]
         known = (self._starts[spans] <= tokens) & (tokens < self._ends[spans])
@@ -97,14 +144,15 @@ class EngineGaps:
         self._own[:, touched] = np.bincount(which, gaps[counts]), np.bincount(which)
 
     def row(self) -> np.ndarray:
-        """This rank's WIDTH columns of the guards' table."""
+        """Return this rank's `WIDTH` columns of the guards' table."""
         excused = self._origins.excused_gap
         limit = NO_LIMIT if excused is None else max(excused, self._limit())
         sums = (np.bincount(self._cell_of, values, CELLS)[:CELLS] for values in self._own)
         return np.concatenate([[min(limit, NO_LIMIT)], *sums])
 
     def objection(self, columns: Mapping[str, np.ndarray]) -> str:
-        """Why the step must wait for a hearing, or an empty string."""
+        """Find the `suspects` in the table of all ranks. Return why the step must be refused until
+        they are tested, or "" if there are none."""
         rows = columns[COLUMNS].reshape(-1, WIDTH)
         self._sums, self._tokens = rows[:, 1:].sum(axis=0).reshape(2, CELLS)
         self.suspects = list(self._find(float(rows[:, 0].max())))[:SUSPECTS]
@@ -113,7 +161,7 @@ class EngineGaps:
         return f"the log-probs of {who} differ from the trainer's" if self.suspects else ""
 
     def metrics(self) -> dict[str, float]:
-        """The mean gap of each engine that had tokens in the pass."""
+        """Return the mean gap of each engine that had tokens in the training pass, as metrics."""
         by_engine = defaultdict(list)
         for (source, _), cells in self._filled().items():
             for name in engine_names(source):
@@ -121,7 +169,8 @@ class EngineGaps:
         return {f"logprob_diff/engine/{name}": self._gap(c) for name, c in by_engine.items()}
 
     def specimens(self, batch: SealedBatch) -> list[Specimen]:
-        """The trained tokens in the suspects' worst cells."""
+        """Return token sequences from the suspects' worst cells, with the engines' log-probs, for
+        rollout to examine."""
         found, arrays = [], batch.arrays
         for source, cells, fresh in self.suspects:
             own = []
@@ -129,7 +178,8 @@ class EngineGaps:
                 if len(own) == SPECIMENS:
                     break
                 span, start, end = self._origins.spans[i], self._starts[i], self._ends[i]
-                # A mask hides the whole span, or its older part.
+                # The loss mask hides either the whole span or its older beginning, so the trained
+                # tokens are the span's last ones.
                 trained = int(arrays["loss_mask"][start:end].sum())
                 if trained:
                     tokens = arrays["tokens"][start - span.start : end].tolist()
@@ -139,6 +189,13 @@ class EngineGaps:
         return found
 
     def _find(self, limit: float) -> Iterator[Suspect]:
+        """Yield the sources whose gap exceeds both `limit` and a multiple of the best peer's gap
+        for the same version.
+
+        Tokens from the current weights are judged per cell and as a whole. Tokens from older
+        weights have a gap even on a healthy engine, so they are judged only as a whole, and by a
+        higher limit.
+        """
         filled = self._filled()
         for (source, version), cells in filled.items():
             peers = [c for (s, v), c in filled.items() if v == version and s != source]
@@ -154,17 +211,27 @@ class EngineGaps:
                     yield Suspect(source, cells, fresh=self._age_is_no_excuse(cells, peers))
 
     def _age_is_no_excuse(self, cells: list[int], peers: list[list[int]]) -> bool:
+        """Return whether a source's gap on older weights is too consistent to come from their age.
+
+        Even the last of `cells`, which has the smallest gap, must be far above every cell of the
+        `peers`. There must also be so many cells that chance is unlikely to order them that way.
+        """
         peer_gaps = [self._gap([cell]) for peer_cells in peers for cell in peer_cells]
         apart = self._gap(cells[-1:]) > max(LONE_STALE_GAP, CONTRAST * max([0, *peer_gaps]))
         unlikely = math.comb(len(cells) + len(peer_gaps), len(cells)) >= STALE_ODDS
         return apart and unlikely
 
     def _exceeds(self, cells: list[int], limit: float, peer_bar: float) -> bool:
+        """Return whether the mean gap of `cells` exceeds both `peer_bar` and `limit`, which is
+        raised for few tokens."""
         return self._gap(cells) > max(peer_bar, allowed_gap(limit, self._tokens[cells].sum()))
 
     def _filled(self) -> dict[tuple[str, int], list[int]]:
+        """Return the cells that have tokens, by source and version. Pairs without any are
+        left out."""
         found = {key: [c for c in cells if self._tokens[c]] for key, cells in self._cells.items()}
         return {key: cells for key, cells in found.items() if cells}
 
     def _gap(self, cells: list[int]) -> float:
+        """Return the mean gap per token over these cells."""
         return float(self._sums[cells].sum() / self._tokens[cells].sum())

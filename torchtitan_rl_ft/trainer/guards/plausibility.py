@@ -1,4 +1,7 @@
-"""How large a gradient may be before it is computed again. A size alone convicts nobody."""
+"""Decides how large a gradient norm may be before rerun.py has the gradient computed again.
+
+A large norm is only a suspicion. No group is blamed for it without that second computation.
+"""
 
 from __future__ import annotations
 
@@ -18,26 +21,41 @@ from torchtitan_rl_ft.liveness.thresholds import (
 
 @dataclass
 class Scale:
-    """The usual gradient norm of a share: a maximum over the committed steps that slowly decays.
+    """Tracks the usual gradient norm of a share, which is one replica group's part of a batch.
 
-    Peers alone are poor evidence, because sparse rewards leave many shares without a gradient.
+    The usual norm is a maximum over the committed steps that decays slowly. Comparing only with the
+    other groups in the same step would not work, because sparse rewards leave many shares without
+    any gradient.
     """
 
-    factor: float  # 0: every finite norm is plausible
-    usual: float = 0.0  # 0: no history
-    _outlier: float = 0.0  # the previous step's largest norm, if it was beyond the limit
+    factor: float
+    """A norm is suspicious from this multiple of the usual norm on. With 0, every finite norm is
+    plausible."""
+    usual: float = 0.0
+    """The usual norm, or 0 until a step has set it."""
+    _outlier: float = 0.0
+    """The largest norm of the previous step if it was beyond the limit, and otherwise 0."""
 
     def limit(self, norms: Sequence[float] = ()) -> float:
-        """Norms below this are plausible. `norms` are those of all shares, if they are known."""
+        """Return the norm from which a gradient is suspicious. Pass the `norms` of all shares of
+        the step if they are known."""
         return self.factor * self._reference(norms) if self.factor else math.inf
 
     def is_absurd(self, norm: float, genuine: float = 0.0) -> bool:
-        """Whether `norm` is far beyond this job's history and a norm known to be `genuine`."""
+        """Return whether `norm` is so large that a group must not accept it on its own word.
+
+        That means far beyond both this job's history and `genuine`, a norm that a second
+        computation has confirmed.
+        """
         limit = max(self.limit(), self.factor * max(self._outlier, genuine))
         return norm >= max(ABSURD * limit, ORDINARY_NORMS[1])
 
     def learn(self, norms: Sequence[float]) -> None:
-        """Take in a committed step. One outlier changes nothing, and two in a row set the level."""
+        """Update the usual norm from the shares' norms in a committed step.
+
+        A single step beyond the limit leaves the usual norm as it is. Two in a row set it to the
+        smaller of the two.
+        """
         largest, reference = max(norms, default=0.0), self._reference(norms)
         if not NOISE_NORM < largest < math.inf:
             return
@@ -53,16 +71,26 @@ class Scale:
         self._outlier = 0.0
 
     def _reference(self, norms: Sequence[float]) -> float:
+        """Return the norm of which the limit is a multiple.
+
+        That is the usual norm. Without a history, it is the median of this step's `norms`, clamped
+        to an ordinary range.
+        """
         low, high = ORDINARY_NORMS
         peers = median_low([n for n in norms if n > NOISE_NORM] or [math.inf])
         if not self.usual:
             return min(high, max(low, peers))
-        # The peers also overrule a history that outliers have raised.
+        # Outliers may have raised the usual norm. So it is capped at this step's median norm or the
+        # top of the ordinary range, whichever is larger.
         return min(self.usual, max(high, peers))
 
 
 def sum_is_plausible(norm: float, shares: Sequence[float]) -> bool:
-    """The triangle inequality for the norm of a sum, with a factor of two for rounding."""
+    """Return whether `norm` can be the norm of a sum of gradients whose own norms are `shares`.
+
+    The bounds come from the triangle inequality, with a factor of two for rounding. If the sum may
+    have overflowed, any norm is plausible.
+    """
     largest, total = max(shares), sum(shares)
     if total > OVERFLOW_NORM:
         return True

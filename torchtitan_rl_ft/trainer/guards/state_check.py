@@ -5,8 +5,10 @@
                           +------> verified again after a publish or save has read the state,
                                    and before the next gradients leave the group
 
-The comparison finds a wrong update. The verification finds a change between two updates, and needs
-no second group. A group with a corrupt state starts over as a new process would.
+There are two checks. The *comparison* of all groups' checksums finds a wrong optimizer update. The
+*verification* of a group's tensors against its own checksums finds a change between two updates,
+such as a flipped bit, and needs no second group. A group with a corrupt state drops it, and gets a
+new one as a restarted process would.
 """
 
 from __future__ import annotations
@@ -38,11 +40,16 @@ Tensors = Mapping[str, torch.Tensor]
 Checksums = dict[str, int]
 
 CHEAP_BYTES = 64 << 20
-"""Hashing this much host memory takes a few milliseconds. A GPU's state is always hashed."""
+"""A state with at most this many bytes in host memory is cheap: hashing it takes a few
+milliseconds, so it is checked more often. Tensors on a GPU always count as cheap."""
 
 
 class StateCorrupt(Exception):
-    """This group must not use its state any more. All of its ranks raise it together."""
+    """Raised when this group must not use its training state any more. All of its ranks raise it
+    together.
+
+    `persistent` says that the group must exit, instead of loading a new state.
+    """
 
     def __init__(self, ruling: Ruling) -> None:
         super().__init__(ruling.cause)
@@ -51,63 +58,110 @@ class StateCorrupt(Exception):
 
 @dataclass(frozen=True, kw_only=True)
 class Replicated:
-    """This rank's shards of what is equal in all groups, by name."""
+    """Gives access to this rank's shards of the state that must be equal in all groups. Tensors are
+    keyed by name."""
 
     weights: Callable[[], Tensors]
     optimizer: Callable[[], Tensors]
-    frozen: Callable[[], Tensors]  # LoRA's base and the KL reference, which come from files
-    tower_changes: Callable[[], list[str]]  # a rank loads its vision tower only when it needs it
-    rehearse: Callable[[], Expected]  # the next update
-    one_update: bool  # all gradients of a step come from the weights of the step before
+    frozen: Callable[[], Tensors]
+    """Returns the tensors that come from files and are never trained: LoRA's base model and the KL
+    reference."""
+    tower_changes: Callable[[], list[str]]
+    """Returns the names of the vision tower's tensors that have changed. The tower is checked
+    separately, because a rank loads it only when it needs it."""
+    rehearse: Callable[[], Expected]
+    """Computes the next optimizer update on copies, and returns each tensor with the checksum that
+    it should have after the real update."""
+    one_update: bool
+    """Whether a step has a single optimizer update, so that all its gradients come from the
+    previous step's weights."""
 
 
 class StateCheck:
-    """The interface, which checks nothing. All ranks of a group make the same calls."""
+    """The hooks through which the trainer has its state checked. All ranks of a group make the same
+    calls.
+
+    This base class checks nothing, and is used when the checks are turned off. `ChecksumCheck`
+    implements them.
+    """
 
     def loaded(self) -> None:
-        """The state was read from files."""
+        """Accept the current state as correct. Call this after loading it from a checkpoint or the
+        initial weights."""
 
     def for_joiner(self) -> dict[str, Any]:
-        """What a group that heals from this one passes to `healed`."""
+        """Return this group's checksums, which a group that heals from it passes to its own
+        `healed`."""
         return {}
 
     def healed(self, donor: dict[str, Any]) -> None:
-        """The state was copied from a peer."""
+        """Check a state that was just copied from a peer against `donor`, the result of that peer's
+        `for_joiner`.
+
+        A mismatch is reported by the next verification.
+        """
 
     def around_update(self, *, last: bool) -> contextlib.AbstractContextManager[None]:
-        """Wraps each optimizer update of a step."""
+        """Return a context for one optimizer update, at whose end the new checksums are taken.
+
+        `last` says that this is the step's last update, whose result the groups compare.
+        """
         return contextlib.nullcontext()
 
     def refused(self) -> None:
-        """The state is that of the last commit again."""
+        """Go back to the checksums of the last commit. Call this when a step was abandoned, and its
+        updates are undone."""
 
     def flaw(self) -> str:
-        """Verify the state for a save. Returns what is wrong with it, or an empty string."""
+        """Verify the whole state for a save, and return what is wrong with it, or "" if nothing is.
+
+        Unlike `verify`, this does not raise `StateCorrupt`. A later `raise_if_found` does.
+        """
         return ""
 
     def raise_if_found(self) -> None:
-        """Raise StateCorrupt if an earlier call has found a flaw."""
+        """Raise `StateCorrupt` if an earlier call has found the state to be corrupt."""
 
     def verify(self) -> None:
-        """Verify the weights, and the optimizer's state if that is cheap. Raises StateCorrupt."""
+        """Check that the weights still match their checksums, and raise `StateCorrupt` if they do
+        not.
+
+        The optimizer's state is included if hashing it is cheap, or if the groups have differed
+        lately.
+        """
 
     def verify_if_cheap(self) -> None:
-        """Like `verify`, at a point where a later check would prevent harm too."""
+        """Call `verify` only if the state is cheap to hash. Use this where a later check would also
+        prevent any harm."""
 
     def compare(self) -> bool:
-        """Compare the last update with the other groups', unless that is done. Returns False if the
-        ledger is unreachable. Raises StateCorrupt."""
+        """Have the ledger compare the last update's checksums with the other groups', unless it
+        already has.
+
+        Returns:
+            True once the comparison is done, or False if the ledger is unreachable.
+
+        Raises:
+            StateCorrupt: The ledger has ruled that this group must drop its state.
+        """
         return True
 
     def compare_for_exit(self) -> None:
-        """Compare what the last comparison has left out. `flaw` has the result."""
+        """Before the save at an exit, compare what the last comparison has left out, such as a
+        large optimizer state.
+
+        A later call of `flaw` returns the result.
+        """
 
 
 class ChecksumCheck(StateCheck):
+    """Implements `StateCheck` with a checksum of each tensor."""
+
     def __init__(
         self, state: Replicated, ledger: GroupLedger, optimizer_due: Callable[[int], bool]
     ) -> None:
-        """`optimizer_due` says after which steps even a large optimizer state is hashed."""
+        """`optimizer_due(step)` says whether the optimizer's state is hashed after that step, even
+        if that is not cheap."""
         self._state, self._ledger, self._link = state, ledger, ledger.link
         self._optimizer_due = optimizer_due
         self._cheap_optimizer = self._is_cheap(state.optimizer())
@@ -115,20 +169,32 @@ class ChecksumCheck(StateCheck):
         self._platform = platform_of(next(iter(state.weights().values())).device)
         self._frozen = _checksums(state.frozen())
         self._committed: Checksums = {}
-        self._current: Checksums = {}  # differs from `_committed` between the updates of a step
-        self._parent = ""  # a digest of the weights before the last commit
-        self._changed: list[str] = []  # found on this rank, and not yet known to the others
+        """This rank's checksums as of the last commit."""
+        self._current: Checksums = {}
+        """The checksums that the tensors should have now. They differ from `_committed` only
+        between the updates of one step, and are empty if they were not taken there."""
+        self._parent = ""
+        """A digest of the weights from which the last committed step started."""
+        self._changed: list[str] = []
+        """The names of the tensors that this rank has found changed. The other ranks learn of them
+        at the next verification."""
         self._doubted = False
+        """Whether an update has given another result than its rehearsal on copies."""
         self._inherited = False
+        """Whether the state was already corrupt when it arrived from a peer."""
         self._uncompared = False
+        """Whether the last update still has to be compared with the other groups'."""
         self._with_optimizer = False
-        self._bad_heals = 0  # since the last commit
+        """Whether the checksums of the optimizer's state were included for the last commit."""
+        self._bad_heals = 0
+        """How often a corrupt state has arrived from a peer since the last commit."""
         self._update_s = 0.0
         self._rehearsed = False
         self._ruling = Ruling()
 
     def loaded(self) -> None:
-        if self._ruling.drop:  # only then were the frozen tensors read again
+        # The frozen tensors are read from their files again only after a corrupt state was dropped.
+        if self._ruling.drop:
             self._frozen = _checksums(self._state.frozen())
         self._ruling = Ruling(careful_until=self._ruling.careful_until)
         self._start_over()
@@ -144,6 +210,7 @@ class ChecksumCheck(StateCheck):
         self._inherited = bool(self._changed)
 
     def _start_over(self) -> None:
+        """Take new checksums of the current state, and forget all earlier findings about it."""
         self._committed = self._current = self._measure(with_optimizer=True)
         self._changed, self._with_optimizer = [], True
         self._doubted = self._inherited = self._uncompared = False
@@ -203,10 +270,13 @@ class ChecksumCheck(StateCheck):
 
     @property
     def _careful(self) -> bool:
-        """The groups have differed lately, so naming one is worth a slower update."""
+        """Whether the groups have differed lately. Each update is then computed twice, which is
+        slower, but shows which group is the wrong one."""
         return self._ledger.state.step < self._ruling.careful_until
 
     def _check(self, *, with_optimizer: bool) -> None:
+        """Verify the tensors on all ranks of the group, and report the first changed one to the
+        ledger."""
         if self._ruling.drop:
             return
         self._find_changes(with_optimizer=with_optimizer)
@@ -216,6 +286,10 @@ class ChecksumCheck(StateCheck):
                 return self._report(changed[0], rank, inherited=inherited)
 
     def _ask_for_ruling(self, *, at_exit: bool) -> bool:
+        """Send the group's checksums to the ledger, wait for its comparison, and store its ruling.
+
+        Returns False, after a warning, if the ledger is unreachable.
+        """
         ledger, state = self._ledger, self._ledger.state
         doubted = self._doubted or bool(self._changed)
         own = (self._committed | self._frozen, self._parent, doubted)
@@ -248,7 +322,9 @@ class ChecksumCheck(StateCheck):
                 return str(e)
 
         while (answer := self._link.ask(ask)) is None:
-            ledger.phases.enter(ledger.phases.phase)  # the ledger bounds this wait
+            # The ledger is still waiting for other groups, and limits that wait itself. Report
+            # progress meanwhile, so that this rank is not taken for hung.
+            ledger.phases.enter(ledger.phases.phase)
         if isinstance(answer, str):
             what = "state not compared" if at_exit else "commit not reported"
             ev.emit(ledger.events, ev.Warn, cause=f"{what}: {answer}", step=state.step)
@@ -257,17 +333,22 @@ class ChecksumCheck(StateCheck):
         return True
 
     def _report(self, tensor: str, rank: int, *, inherited: bool) -> None:
+        """Tell the ledger that a tensor on `rank` no longer matches its checksum, and store the
+        ledger's ruling."""
         step = self._ledger.state.step
         cause = f"{tensor} on rank {rank} differs from its checksum of step {step}"
         cause += ", as it came from a peer" if inherited else ", so it has changed in memory"
         logger.error("%s", cause)
         if inherited:
             self._bad_heals += 1
+        # The first corrupt copy from a peer does not count as an error of this group.
         excused = inherited and self._bad_heals == 1
         request = CorruptRequest(self._ledger.client.member, step, tensor, rank, cause, excused)
         self._ruling = self._link.ask(functools.partial(self._tell_ledger, request))
 
     def _tell_ledger(self, request: CorruptRequest) -> Ruling:
+        """Return the ledger's ruling on a corrupt state. If the ledger gives none, rule that the
+        state is dropped."""
         try:
             return self._ledger.client.corrupt(request)
         except (RoleUnreachable, RoleRefused, JobFailed):
@@ -275,6 +356,8 @@ class ChecksumCheck(StateCheck):
             return Ruling(drop=True, cause=request.cause)
 
     def _find_changes(self, *, with_optimizer: bool) -> None:
+        """Hash this rank's tensors, and store the names of those that differ from their checksums
+        in `_changed`."""
         if self._current and not self._changed:
             expected = self._current | self._frozen
             live = self._tensors(with_optimizer=with_optimizer)
@@ -290,6 +373,8 @@ class ChecksumCheck(StateCheck):
         return {**self._state.weights(), **optimizer, **self._state.frozen()}
 
     def _is_cheap(self, tensors: Tensors) -> bool:
+        """Return whether these tensors are cheap to hash on every rank of the group. All ranks must
+        call this."""
         on_host = sum(t.nbytes for t in tensors.values() if t.device.type == "cpu")
         return self._link.all_agree(on_host <= CHEAP_BYTES)
 
@@ -299,7 +384,7 @@ def _checksums(tensors: Tensors) -> Checksums:
 
 
 def _combined(by_rank: tuple[Checksums, ...]) -> Checksums:
-    """One checksum for all shards of each tensor."""
+    """Combine the ranks' checksums of their shards into one checksum per tensor."""
     total: Checksums = {}
     for checksums in by_rank:
         for name, value in checksums.items():

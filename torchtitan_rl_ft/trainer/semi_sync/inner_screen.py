@@ -1,8 +1,11 @@
-"""Screens a group's contribution to a window, before clipping and the optimizer hide an error.
+"""Checks a group's inner steps in semi-sync training, before clipping and the optimizer hide an
+error.
 
-An inner step with an implausible gradient is repeated at once. If the result comes back, the step
-is left out and the window is refused. The next attempt begins with all groups computing that step's
-samples from the base, the only weights that they share.
+Within a window, each group takes inner steps on its own weights, so the groups cannot compare
+results as trainer/guards/rerun.py does. Instead, a group at once repeats an inner step whose
+gradient is implausibly large. If it is that large again, or was not finite, the step is left out
+and the window is refused. The next attempt begins with all groups computing that step's samples
+from the *base*, the weights at the window's start. Those are the only weights that they share.
 """
 
 from __future__ import annotations
@@ -30,19 +33,39 @@ from torchtitan_rl_ft.trainer.step.attempt import NO_SAMPLES
 
 
 class InnerScreen:
-    """One group's evidence about one window. It outlasts a heal and a change of members."""
+    """One group's evidence about the inner steps of one window.
+
+    It is kept across attempts at that window, even if the group heals or the quorum changes.
+    """
 
     def __init__(self, rerun: Rerun, window: object = None) -> None:
         self._rerun, self.window = rerun, window
-        self.doubted, self.doubted_norm = NO_SAMPLES, 0.0  # the worst inner step that was left out
-        self._applied = 0.0  # the largest norm
+        self.doubted, self.doubted_norm = NO_SAMPLES, 0.0
+        """The samples and the gradient norm of the worst inner step that was left out, and has not
+        been judged yet."""
+        self._applied = 0.0
+        """The largest norm among the gradients that were applied."""
         self._erred = False
-        self._unexplained = False  # a NaN; an error, if the window succeeds without it
+        """Whether computing an inner step again gave a different result."""
+        self._unexplained = False
+        """Whether a non-finite result was left out. It counts as this group's error unless the
+        samples turn out to cause it."""
         self._absurd_before = False
+        """Whether an absurdly large norm has already been judged once in this window."""
         self._failed: set[str] = set()
+        """The names of the groups whose inner steps have failed in this window."""
 
     def admits(self, samples: np.ndarray, compute: Callable[[], float]) -> bool:
-        """Whether to apply the gradients that `compute` leaves. It returns their norm."""
+        """Compute an inner step's gradient, and return whether it is plausible and may be applied.
+
+        A finite but implausible gradient is computed a second time, unless another step is already
+        in doubt. The worst step that is not admitted is kept in `doubted`, for all groups to
+        compute.
+
+        Args:
+            samples: The indices of the inner step's samples.
+            compute: Leaves the gradient in the parameters, and returns its norm before clipping.
+        """
         norm, limit = compute(), self._rerun.limit()
         if limit <= norm < math.inf and not self.doubted_norm:
             self._rerun.case.suspect()
@@ -58,18 +81,30 @@ class InnerScreen:
         return False
 
     def discarded(self, norm: float) -> None:
-        """Note a result that this group has left out."""
+        """Note that this group has left out a result with this norm. An infinite norm stands for a
+        result that is not finite."""
         self._unexplained |= math.isinf(norm)
 
     def is_news(self, failed: Sequence[str]) -> bool:
-        """Whether one of these groups has failed for the first time in this window."""
+        """Record the groups whose inner steps have `failed`, and return whether any of them is new
+        in this window."""
         news = not self._failed.issuperset(failed)
         self._failed.update(failed)
         return news
 
     def judge(self, quorum: Quorum, suspect: int, seen: float, norms: Sequence[float]) -> Ruling:
-        """`suspect` has `seen` a norm in an inner step, for whose samples the groups have now
-        computed `norms` from the base."""
+        """Rule on a doubted inner step, after all groups have computed its samples from the base.
+
+        Args:
+            quorum: The groups that took part.
+            suspect: The quorum rank of the group that left the step out.
+            seen: The gradient norm that this group saw in the inner step.
+            norms: The norm that each group has now computed from the base, by quorum rank.
+
+        Returns:
+            A ruling with a dispute if the suspect is wrong again, the groups disagree, or a second
+            opinion is needed. Otherwise an empty ruling, and the window can go on.
+        """
         rerun = self._rerun
         votes = dict(enumerate(map(Fingerprint.of_norm, norms)))
         limit = rerun.limit()
@@ -84,8 +119,9 @@ class InnerScreen:
             what = f"{in_words(seen)} (recomputed norm: {right.norm:.3g}), and was wrong again"
             finding = RerunFinding(Verdict.PERSISTENT, (suspect,), what)
             return Ruling([finding], finding.describe(quorum))
-        # The inner steps before it can explain a spike that the base does not show. An absurd one
-        # must come back once more, after those steps were discarded.
+        # A spike that the base does not show can still be real, because earlier inner steps had
+        # moved the weights. But an absurd spike is accepted only if it occurs a second time, after
+        # those steps were discarded.
         absurd = rerun.scale.is_absurd(seen) and seen >= FAR_RATIO * right.norm
         must_return = absurd and not self._absurd_before
         genuine = seen if math.isfinite(seen) and not must_return else 0.0
@@ -101,18 +137,30 @@ class InnerScreen:
         return Ruling()
 
     def account(self) -> InnerSteps:
+        """Return what this group tells the others about its inner steps, in the guards' table."""
         return InnerSteps(self._applied, self._erred or self._unexplained)
 
     def reported(self) -> None:
-        """All groups have read the account."""
+        """Clear the error flags once all groups have read the `account`, so that each error is
+        reported only once."""
         self._erred = self._unexplained = False
 
 
 def within_reach(
     changes: Sequence[torch.Tensor], base: Sequence[torch.Tensor], reach: float, share: float = 1.0
 ) -> bool:
-    """Whether inner steps that move a weight by at most `reach` explain `changes` / `share`.
-    A quarter of a tensor's largest weight is allowed on top, for weight decay and rounding."""
+    """Return whether a window's changes to the weights are small enough to have come from its inner
+    steps.
+
+    A quarter of each tensor's largest weight is allowed on top of `reach`, for weight decay and
+    rounding.
+
+    Args:
+        changes: The change of each tensor, multiplied by `share`.
+        base: The same tensors at the window's start.
+        reach: The furthest that the inner steps can have moved a single weight.
+        share: This group's fraction of the window's samples.
+    """
     fits = [
         _largest(change) / (share or 1.0) < reach + _largest(weights) / 4 + 1e-6
         for change, weights in zip(changes, base, strict=True)
@@ -122,4 +170,5 @@ def within_reach(
 
 
 def _largest(tensor: torch.Tensor) -> torch.Tensor:
+    """Return the largest absolute value in the tensor, without allocating a copy of it."""
     return torch.stack(tensor.aminmax()).abs().max().double()
