@@ -33,10 +33,12 @@ from torchtitan_rl_ft.liveness import clock
 from torchtitan_rl_ft.plugins.network import Contact
 
 FIRST_WARNING_S = 5.0
+
 FAULT_S = 15.0
 """A wait of this length is reported as a fault of the job."""
 
 FIRST_PAUSE_S, LONGEST_PAUSE_S = 0.2, 5.0
+
 FIRST_POLL_S, LONGEST_POLL_S = 0.02, 1.0
 
 NETWORK_TRIES = 2
@@ -48,8 +50,9 @@ RATE_LIMIT_S = 90.0
 FEW = 1 / 8
 """Of a batch. At its end, this many calls may be left unscored without any evidence."""
 
-BLIP_S, RESTART_S = 10.0, 300.0
-"""How long calls wait if no evidence can come: for a passing error, and for a service's restart."""
+BLIP_S = 10.0
+
+RESTART_S = 300.0
 
 DOUBT_S = 90.0
 """The same for an error that does not say that a service has failed."""
@@ -62,6 +65,8 @@ _OWN_SANDBOX = ""
 
 _TURNS_AWAY = (401, 402, 429, 503, 529)
 
+_NEVER = -math.inf
+
 
 class ServiceDown(Exception):
     """An outage has lasted longer than environment.outage_timeout_s."""
@@ -69,6 +74,7 @@ class ServiceDown(Exception):
 
 class Verdict(enum.Enum):
     RETRY = enum.auto()
+
     MODEL = enum.auto()
     """The sample has caused the failure."""
 
@@ -81,6 +87,7 @@ class Result:
     """How one try of a call has ended."""
 
     contact: Contact = field(default_factory=Contact)
+
     error: str = ""
     """Empty after a success."""
 
@@ -96,9 +103,13 @@ class Result:
     @property
     def kind(self) -> str:
         """The exception's class and line, without its message, which may quote the sample."""
-        name = re.search(r"\b[A-Z]\w*(?=: )", self.error)
-        line = re.search(r" \(\S+:\d+\)$", self.error)
-        return (name[0] if name else " ".join(self.error.split()[:2])) + (line[0] if line else "")
+        if exception := re.search(r"\b[A-Z]\w*(?=: )", self.error):
+            kind = exception[0]
+        else:
+            kind = " ".join(self.error.split()[:2])
+        if source_line := re.search(r" \(\S+:\d+\)$", self.error):
+            kind += source_line[0]
+        return kind
 
 
 Control = Callable[[], Awaitable[Result]]
@@ -111,14 +122,14 @@ class _Service:
     """When the newest try began that has got through."""
 
     control: Control | None
+
     owner: Hashable = None
     """The prompt that has used it, as long as there is only one."""
 
-    answered_s: float = -math.inf
+    answered_s: float = _NEVER
     """When a try last ended that has got through."""
 
-    replayed_s: float = -math.inf
-    """When the newest try began that has got through for an episode's earlier turn."""
+    repeated_s: float = _NEVER
 
 
 @dataclass
@@ -127,61 +138,78 @@ class _Operation:
     of a server may be down while another works."""
 
     services: dict[str, _Service] = field(default_factory=dict)
-    failing: dict[Call, None] = field(default_factory=dict)  # without a verdict, oldest first
-    line: dict[Call, None] = field(default_factory=dict)  # those that wait for a turn to try
-    own_errors: set[str] = field(default_factory=set)  # kinds that samples have caused
-    next_turn_s: float = -math.inf
-    has_worked: bool = False  # with or without a service
-    worked_s: float = -math.inf  # when the newest try began that has got through to any service
-    worked_prompt: Hashable = None  # of that try
-    recovered_s: float = -math.inf  # when a failing call last got through
-    control_failed_s: float = -math.inf
-    seems_broken: bool = False  # an error of the code's own has outlasted its wait
-    given_up: Hashable = None  # the prompt left unscored without evidence since the last success
 
-    refused: Counter[Hashable] = field(default_factory=Counter)
-    """By prompt, the calls that a service has failed since a new call last got through."""
+    failing: dict[Call, None] = field(default_factory=dict)
+
+    retry_queue: dict[Call, None] = field(default_factory=dict)
+
+    next_retry_s: float = _NEVER
+
+    model_errors: set[str] = field(default_factory=set)
+
+    has_worked: bool = False
+
+    worked_s: float = _NEVER
+
+    worked_prompt: Hashable = None
+
+    recovered_s: float = _NEVER
+
+    control_failed_s: float = _NEVER
+
+    seems_broken: bool = False
+
+    given_up_prompt: Hashable = None
+
+    new_failures: Counter[Hashable] = field(default_factory=Counter)
 
     def add_success(
         self,
         contact: Contact,
         prompt: Hashable,
-        began_s: float = -math.inf,
+        began_s: float = _NEVER,
         control: Control | None = None,
-        replayed_s: float = -math.inf,
+        repeated_s: float = _NEVER,
     ) -> None:
         """The try has begun at `began_s`, or at `replayed_s` if it repeats an earlier turn."""
-        self.has_worked, self.given_up = True, None
-        if contact.failed or contact.denied:  # the code has caught the error
+        self.has_worked = True
+        self.given_up_prompt = None
+        if contact.failed or contact.denied:
             return
-        worked_s = -math.inf if contact.shared else began_s  # its control, alone, may show more
-        names = list(contact.services)
-        for name in names:
-            known = self.services.pop(name, _Service(worked_s, control, prompt))
-            owner = prompt if known.owner == prompt else None
-            self.services[name] = _Service(
-                max(worked_s, known.worked_s),
-                control,
-                owner,
+        worked_s = _NEVER if contact.shared else began_s
+
+        def record(address: str) -> _Service:
+            known = self.services.pop(address, _Service(worked_s, control, prompt))
+            self.services[address] = _Service(
+                worked_s=max(worked_s, known.worked_s),
+                control=control,
+                owner=prompt if known.owner == prompt else None,
                 answered_s=clock.now(),
-                replayed_s=max(replayed_s, known.replayed_s),
+                repeated_s=max(repeated_s, known.repeated_s),
             )
-            if owner is not None and _OWN_SANDBOX not in names:
-                names.append(_OWN_SANDBOX)
+            return self.services[address]
+
+        used = [record(address) for address in contact.services]
+        if any(service.owner is not None for service in used):
+            record(_OWN_SANDBOX)
         while len(self.services) > KEPT_SERVICES:
             del self.services[next(iter(self.services))]
 
-    def known(self, contact: Contact, prompt: Hashable) -> list[_Service]:
-        """What is known about each service of a failed call."""
-        unknown, found = _Service(-math.inf, None, prompt), []
-        for name in contact.services:
-            service = self.services.get(name, unknown)
-            sandboxes = self.services.get(_OWN_SANDBOX, unknown)
-            if service.owner == prompt and sandboxes.worked_s > service.worked_s:
-                users = (call for call in self.failing if name in call._failure.contact.services)
-                service = sandboxes if all(call._prompt == prompt for call in users) else service
+    def evidence(self, contact: Contact, prompt: Hashable) -> list[_Service]:
+        unknown = _Service(_NEVER, None, prompt)
+        sandboxes = self.services.get(_OWN_SANDBOX, unknown)
+        found = []
+        for address in contact.services:
+            service = self.services.get(address, unknown)
+            pool_is_newer = sandboxes.worked_s > service.worked_s
+            if service.owner == prompt and pool_is_newer and self._fails_only_for(address, prompt):
+                service = sandboxes
             found.append(service)
         return found
+
+    def _fails_only_for(self, address: str, prompt: Hashable) -> bool:
+        users = (call for call in self.failing if address in call._failure.contact.services)
+        return all(call._prompt == prompt for call in users)
 
 
 class Outages:
@@ -194,16 +222,17 @@ class Outages:
         warn: Callable[[str], None],
         report: Callable[[str, str, float | None], None],
     ) -> None:
-        """`report` gets the name of the waiting code and a sentence when an outage begins, and also
-        its duration when it ends."""
-        self.limit_s, self.batch_samples = limit_s, batch_samples
-        self._warn, self.warn_once, self._report = warn, functools.cache(warn), report
+        self.limit_s = limit_s
+        self.batch_samples = batch_samples
         self.few = max(1, int(FEW * batch_samples))
+        self.warn_once = functools.cache(warn)
         self.callers: set[object] = set()
         """All that may still make a call, and so bring evidence. Includes those that wait."""
+        self._warn = warn
+        self._report = report
         self._operations: defaultdict[str, _Operation] = defaultdict(_Operation)
-        self._down: dict[str, tuple[_Operation, float]] = {}  # by name, with the outage's start
-        self._warned_s = -math.inf
+        self._reported: dict[str, tuple[_Operation, float]] = {}
+        self._warned_s = _NEVER
 
     @property
     def waits(self) -> int:
@@ -217,28 +246,33 @@ class Outages:
 
     @contextlib.contextmanager
     def expecting(self) -> Generator[None]:
-        self.callers.add(caller := object())
+        caller = object()
+        self.callers.add(caller)
         try:
             yield
         finally:
             self.callers.remove(caller)
 
-    def _still_down(self, name: str, operation: _Operation, waited_s: float, error: str) -> None:
+    def _announce_wait(self, name: str, operation: _Operation, waited_s: float, error: str) -> None:
         text = (
             f"has been unavailable for {waited_s:.0f} s; samples wait for up to "
             f"{self.limit_s:g} s. The last error: {error}"
         )
-        if waited_s >= FAULT_S and name not in self._down:
-            self._down[name] = operation, clock.now() - waited_s
+        if waited_s >= FAULT_S and name not in self._reported:
+            self._reported[name] = operation, clock.now() - waited_s
             self._warned_s = clock.now()
             self._report(name, f"it {text}", None)
         elif waited_s >= FIRST_WARNING_S and clock.now() - self._warned_s >= waited_s / 2:
             self._warned_s = clock.now()
             self._warn(f"{name} {text}")
 
-    def _is_over(self, name: str, operation: _Operation) -> None:
-        if name in self._down and self._down[name][0] is operation:
-            lasted_s = clock.now() - self._down.pop(name)[1]
+    def _announce_end(self, name: str, operation: _Operation) -> None:
+        if name not in self._reported:
+            return
+        reported_operation, began_s = self._reported[name]
+        if reported_operation is operation:
+            del self._reported[name]
+            lasted_s = clock.now() - began_s
             self._report(name, f"samples no longer wait for it, after {lasted_s:.0f} s", lasted_s)
 
 
@@ -258,15 +292,20 @@ class Call:
         began_s: float | None = None,
         part_of: Result | None = None,
     ) -> None:
-        """`name` is the key that names the code. `began_s` is for a first try that is under way.
-        `part_of` is the failure of a call that had this sample among others."""
-        self._outages, self._name, self._prompt = outages, name, prompt
+        self._outages = outages
+        self._name = name
+        self._prompt = prompt
         self._operation = outages._operations[operation or name]
-        self._began_s = self._tried_s = clock.now() if began_s is None else began_s
-        self._first_failed_s = self._failed_s = self._counted_s = -math.inf
-        self._failure, self._part_of = Result(), part_of or Result()
-        self._pauses = doubling(FIRST_PAUSE_S, LONGEST_PAUSE_S)
-        self._counted = 0  # failures that count against the sample
+        self._part_of = part_of or Result()
+        self._delays = doubling(FIRST_PAUSE_S, LONGEST_PAUSE_S)
+
+        self._began_s = clock.now() if began_s is None else began_s
+        self._tried_s = self._began_s
+        self._failure = Result()
+        self._failed_s = _NEVER
+        self._first_failed_s = _NEVER
+        self._counted = 0
+        self._counted_s = _NEVER
         self.has_worked = False
         self.saw_service_up = False
         """Whether another call has got through after a failure of this one."""
@@ -282,22 +321,23 @@ class Call:
     def succeeded(self, contact: Contact, control: Control | None = None) -> None:
         operation = self._operation
         if self.has_worked and self not in operation.failing:
-            # The service may still fail the turn that the replay is for.
-            operation.add_success(contact, self._prompt, replayed_s=self._tried_s)
+            operation.add_success(contact, self._prompt, repeated_s=self._tried_s)
             return
         operation.add_success(contact, self._prompt, self._tried_s, control)
-        if contact.used and not contact.failed and self._tried_s >= operation.worked_s:
-            operation.worked_s, operation.worked_prompt = self._tried_s, self._prompt
-            operation.refused.clear()
+        got_through = contact.used and not contact.failed
+        if got_through and self._tried_s >= operation.worked_s:
+            operation.worked_s = self._tried_s
+            operation.worked_prompt = self._prompt
+            operation.new_failures.clear()
         if self in operation.failing:
             operation.recovered_s = clock.now()
-            self._outages._is_over(self._name, operation)
+            self._outages._announce_end(self._name, operation)
         self.has_worked = True
         self.close()
 
     def is_usual(self, failure: Result) -> bool:
         """Whether samples have caused such a failure before."""
-        return failure.kind in self._operation.own_errors
+        return failure.kind in self._operation.model_errors
 
     async def failed(
         self, failure: Result, tries: int, *, harmful: bool = False, certain: bool = False
@@ -313,133 +353,140 @@ class Call:
         Raises:
             ServiceDown: The outage has lasted for the job's limit.
         """
+        operation = self._operation
         self._failed_s = clock.now()
-        if not (failure.by_service or failure.contact.used):
+        if not _involves_service(failure):
             failure = await self._explain(failure)
         self._failure = failure
-        if not (failure.by_service or failure.contact.used):
+        if not _involves_service(failure):
             self.close()
             return await self._count(tries)
-        if self not in self._operation.failing:
-            self._operation.failing[self] = None
+
+        if self not in operation.failing:
+            operation.failing[self] = None
             self._first_failed_s = self._failed_s
-            if failure.by_service and self._began_s > self._operation.worked_s:
-                self._operation.refused[self._prompt] += 1
+            if failure.by_service and self._began_s > operation.worked_s:
+                operation.new_failures[self._prompt] += 1
         try:
             return await self._wait(tries, harmful, certain)
         finally:
-            self._operation.line.pop(self, None)
+            operation.retry_queue.pop(self, None)
 
     def close(self) -> None:
         operation = self._operation
         operation.failing.pop(self, None)
         if not operation.failing:
-            self._outages._is_over(self._name, operation)
+            self._outages._announce_end(self._name, operation)
 
     async def pause(self) -> None:
-        await asyncio.sleep(next(self._pauses))
+        await asyncio.sleep(next(self._delays))
 
     async def _explain(self, failure: Result) -> Result:
         """A try without traffic can still fail because of a service. It may have got an error's
         body from a cache, or have queued behind requests that hang. So it is the service's failure
         if the service failed this call's last try, or is failing another call in the same way."""
-        if failure.hung:  # calls that began together reach their limits together
+        if failure.hung:
             await asyncio.sleep(FIRST_PAUSE_S)
             if self._failure.is_inferred and self._tried_s > self._up_s() > self._first_failed_s:
-                return failure  # it hangs although the service works again
-        others = (self._part_of, *(call._failure for call in self._operation.failing))
-        observed = (each for each in others if not (each.hung and each.is_inferred))
-        for known in (self._failure, *(each for each in observed if each.error == failure.error)):
+                return failure
+
+        candidates = [self._failure]
+        for other in (self._part_of, *(call._failure for call in self._operation.failing)):
+            is_inferred_hang = other.hung and other.is_inferred
+            if other.error == failure.error and not is_inferred_hang:
+                candidates.append(other)
+        for known in candidates:
             if known.by_service and known.contact.services and not known.contact.indirect:
                 return replace(failure, contact=known.contact, by_service=True, is_inferred=True)
         return failure
 
     async def _wait(self, tries: int, harmful: bool, certain: bool) -> Verdict:
         """Wait for evidence, or for a turn to try again."""
-        outages, operation, failure = self._outages, self._operation, self._failure
+        outages, operation = self._outages, self._operation
         waited_s = 0.0
         while True:
-            await asyncio.sleep(min(max(waited_s / 10, FIRST_POLL_S), LONGEST_POLL_S))
-            if operation.recovered_s > self._tried_s:  # the service has failed for others too
+            await asyncio.sleep(_clamp(waited_s / 10, FIRST_POLL_S, LONGEST_POLL_S))
+
+            if operation.recovered_s > self._tried_s:
                 await self.pause()
                 return Verdict.RETRY
+
             if self._others_get_through() and self._may_count(certain):
                 self.saw_service_up = True
-                outages._is_over(self._name, operation)
+                outages._announce_end(self._name, operation)
                 return await self._count(tries)
 
-            waited_s, to_test = self._waited_s(), self._to_test()
-            # Calls that are still to come may need the workers that the failing ones hold.
+            waited_s = self._waited_s()
+            to_test = self._service_to_test()
             is_stuck = not outages.running or waited_s >= RESTART_S
-            if is_stuck and not (to_test or certain):
-                if self._is_own_error():
+
+            if is_stuck and to_test is None and not certain:
+                if self._is_known_model_error():
                     return await self._count(tries)
                 if waited_s >= self._patience_s():
                     return self._give_up()
+
             if not self._may_count(certain):
                 to_test = None
-            if to_test is None or operation.control_failed_s > clock.now() - waited_s:
-                if waited_s >= outages.limit_s and (is_stuck or to_test or certain):
-                    raise self._down()
-                if failure.by_service or is_stuck or to_test:  # or evidence is still to come
-                    outages._still_down(self._name, operation, waited_s, failure.error)
+            has_control = to_test is not None
 
-            if harmful:
-                lasts = failure.by_service and waited_s >= BLIP_S
-                may_try = certain or (is_stuck and (lasts or len(operation.failing) > outages.few))
-            else:
-                may_try = any((to_test, failure.by_service, is_stuck, failure.contact.indirect))
-            if not may_try:
-                operation.line.pop(self, None)
+            if not has_control or operation.control_failed_s > clock.now() - waited_s:
+                self._note_outage(waited_s, is_stuck or has_control, certain)
+
+            if not self._may_retry(waited_s, is_stuck, has_control, harmful, certain):
+                operation.retry_queue.pop(self, None)
                 continue
-            if not self._has_turn(waited_s):
+            if not self._take_retry_slot(waited_s):
                 continue
-            if to_test is None or not await self._passes_control(to_test):
-                return Verdict.RETRY
+            if to_test is not None and await self._passes_control(to_test):
+                continue
+            return Verdict.RETRY
+
+    def _note_outage(self, waited_s: float, is_confirmed: bool, certain: bool) -> None:
+        outages, failure = self._outages, self._failure
+        if waited_s >= outages.limit_s and (is_confirmed or certain):
+            raise self._service_down()
+        if failure.by_service or is_confirmed:
+            outages._announce_wait(self._name, self._operation, waited_s, failure.error)
+
+    def _may_retry(
+        self, waited_s: float, is_stuck: bool, has_control: bool, harmful: bool, certain: bool
+    ) -> bool:
+        failure = self._failure
+        if not harmful:
+            return has_control or failure.by_service or is_stuck or failure.contact.indirect
+        if certain:
+            return True
+        service_keeps_failing = failure.by_service and waited_s >= BLIP_S
+        many_calls_fail = len(self._operation.failing) > self._outages.few
+        return is_stuck and (service_keeps_failing or many_calls_fail)
+
+    def _take_retry_slot(self, waited_s: float) -> bool:
+        operation = self._operation
+        operation.retry_queue.setdefault(self)
+        is_first = next(iter(operation.retry_queue)) is self
+        due_s = max(operation.next_retry_s, self._failed_s + FIRST_PAUSE_S)
+        if not is_first or clock.now() < due_s:
+            return False
+        operation.next_retry_s = clock.now() + _clamp(waited_s / 2, FIRST_PAUSE_S, LONGEST_PAUSE_S)
+        return True
 
     async def _count(self, tries: int) -> Verdict:
         """Count the failure against the sample, and end the call if it is the last of `tries`."""
         operation = self._operation
-        unsteady_s = max(operation.control_failed_s, operation.recovered_s)
-        if self in operation.failing and unsteady_s > self._counted_s:
+        last_outage_s = max(operation.control_failed_s, operation.recovered_s)
+        if self in operation.failing and last_outage_s > self._counted_s:
             self._counted = 0
-        self._counted, self._counted_s = self._counted + 1, clock.now()
+        self._counted += 1
+        self._counted_s = clock.now()
         if self._counted < tries:
             await self.pause()
             return Verdict.RETRY
         self.close()
         if self._failure.by_service:
             return Verdict.UNSCORED
-        operation.own_errors.add(self._failure.kind)
+        operation.model_errors.add(self._failure.kind)
         return Verdict.MODEL
-
-    def _others_get_through(self) -> bool:
-        """Whether another call has got through to the same services since this one failed.
-
-        A request may hang for minutes. So when a service fails a retry, a success since the start
-        of that retry is enough.
-        """
-        is_enough = self._has_failed_again() and self._failure.by_service
-        return self._up_s() > (self._tried_s if is_enough else self._failed_s)
-
-    def _has_failed_again(self) -> bool:
-        return self._failed_s > self._first_failed_s
-
-    def _up_s(self) -> float:
-        """The last time at which all services of the failed try are known to have worked."""
-        known = self._operation.known(self._failure.contact, self._prompt)
-        return min((each.worked_s for each in known), default=-math.inf)
-
-    def _to_test(self) -> _Service | None:
-        """The failed try's service with the oldest evidence, if all of them have a control."""
-        failure, refused = self._failure, self._operation.refused
-        new_calls_fail = len(refused) > 2 and refused.total() > self._outages.batch_samples / 2
-        if failure.by_service and new_calls_fail and not failure.is_inferred:
-            return None  # a gateway may answer a control from its cache
-        known = self._operation.known(failure.contact, self._prompt)
-        if not known or not all(each.control for each in known):
-            return None
-        return min(known, key=lambda each: each.worked_s)
 
     def _may_count(self, certain: bool) -> bool:
         """Whether the failure can be specific to the sample."""
@@ -448,98 +495,142 @@ class Call:
             return clock.now() - since_s >= RATE_LIMIT_S
         return not certain
 
+    def _others_get_through(self) -> bool:
+        """Whether another call has got through to the same services since this one failed.
+
+        A request may hang for minutes. So when a service fails a retry, a success since the start
+        of that retry is enough.
+        """
+        if self._has_failed_again() and self._failure.by_service:
+            return self._up_s() > self._tried_s
+        return self._up_s() > self._failed_s
+
+    def _has_failed_again(self) -> bool:
+        return self._failed_s > self._first_failed_s
+
+    def _evidence(self) -> list[_Service]:
+        return self._operation.evidence(self._failure.contact, self._prompt)
+
+    def _up_s(self) -> float:
+        """The last time at which all services of the failed try are known to have worked."""
+        return min((service.worked_s for service in self._evidence()), default=_NEVER)
+
     def _waited_s(self) -> float:
         """For how long calls have been failing, and none has got through."""
         operation = self._operation
         oldest = next(iter(operation.failing), self)
         return clock.now() - max(oldest._first_failed_s, operation.recovered_s, self._up_s())
 
-    def _has_turn(self, waited_s: float) -> bool:
-        """While nothing works, calls try one at a time, so that few are repeated."""
-        operation = self._operation
-        operation.line.setdefault(self)
-        due_s = max(operation.next_turn_s, self._failed_s + FIRST_PAUSE_S)
-        if next(iter(operation.line)) is not self or clock.now() < due_s:
-            return False
-        operation.next_turn_s = clock.now() + min(max(waited_s / 2, FIRST_PAUSE_S), LONGEST_PAUSE_S)
-        return True
+    def _service_to_test(self) -> _Service | None:
+        failure, new_failures = self._failure, self._operation.new_failures
+        several_prompts_fail = len(new_failures) > 2
+        most_calls_fail = new_failures.total() > self._outages.batch_samples / 2
+        is_observed = failure.by_service and not failure.is_inferred
+        if is_observed and several_prompts_fail and most_calls_fail:
+            return None
+        services = self._evidence()
+        if not services or not all(service.control for service in services):
+            return None
+        return min(services, key=lambda service: service.worked_s)
 
     async def _passes_control(self, service: _Service) -> bool:
         """Repeat the last call that the service has answered."""
         assert service.control is not None
-        operation, control, began_s = self._operation, service.control, clock.now()
+        operation, control = self._operation, service.control
+        began_s = clock.now()
         result = await control()
         if result.error and (result.by_service or result.kind == self._failure.kind):
             operation.control_failed_s = clock.now()
             return False
-        service.control = None  # unless it gets through: the code may have a cache, or state
+        service.control = None
         if not result.error:
             operation.add_success(result.contact, prompt=object(), began_s=began_s, control=control)
         return True
 
-    # The methods below are the last resort. They decide if no other call can run and there is no
-    # control, so that waiting would bring no evidence.
-
-    def _is_own_error(self) -> bool:
-        """Whether earlier evidence shows that a sample causes this error."""
+    def _is_known_model_error(self) -> bool:
         operation, failure = self._operation, self._failure
         if failure.by_service:
             return False
-        if self.saw_service_up or (self.is_usual(failure) and not failure.hung):
+        if self.saw_service_up:
             return True
-        since_s = self._first_failed_s
-        if not failure.hung and self._repeats_despite(lambda each: each.replayed_s > since_s):
-            return True  # the episode's earlier turns have worked again
-        beside_it = operation.worked_s > self._began_s or operation.worked_prompt == self._prompt
-        return beside_it and (len(operation.failing) <= self._outages.few or self._is_one_prompt())
+        if not failure.hung:
+            if self.is_usual(failure):
+                return True
+            if self._keeps_failing(lambda service: service.repeated_s > self._first_failed_s):
+                return True
+        later_call_worked = operation.worked_s > self._began_s
+        same_prompt_worked = operation.worked_prompt == self._prompt
+        is_rare = len(operation.failing) <= self._outages.few or self._only_this_prompt_fails()
+        return (later_call_worked or same_prompt_worked) and is_rare
 
-    def _repeats_despite(self, has_worked: Callable[[_Service], bool]) -> bool:
-        """Whether this call has only failed, although each of its services `has_worked`."""
-        known = self._operation.known(self._failure.contact, self._prompt)
-        repeats = self._has_failed_again() and not self.has_worked
-        return repeats and bool(known) and all(map(has_worked, known))
+    def _keeps_failing(self, has_worked: Callable[[_Service], bool]) -> bool:
+        if self.has_worked or not self._has_failed_again():
+            return False
+        services = self._evidence()
+        return bool(services) and all(map(has_worked, services))
+
+    def _only_this_prompt_fails(self) -> bool:
+        return all(call._prompt == self._prompt for call in self._operation.failing)
 
     def _patience_s(self) -> float:
         """After how long the sample is left unscored. Infinite if this is surely an outage."""
-        operation, contact, limit_s = self._operation, self._failure.contact, self._outages.limit_s
-        has_worked = operation.worked_s > -math.inf if contact.services else operation.has_worked
-        was_up = self._up_s() > -math.inf
-        turned_away = contact.status in _TURNS_AWAY or (was_up and contact.unreachable)
-        is_last, is_unclear = not self._outages.running, not self._failure.by_service
-        if has_worked and is_last and len(operation.failing) <= self._outages.few:
-            # A batch's last few calls must not hold up the step for long.
-            return min(RESTART_S if turned_away else BLIP_S, limit_s)
-        is_part = is_last and len(operation.failing) <= self._outages.batch_samples / 2
-        if is_part and self._repeats_despite(lambda each: each.answered_s > self._began_s):
-            # Programs that loop in a sandbox end last, and may be more than a few.
-            if self._failure.hung:
+        outages, operation, failure = self._outages, self._operation, self._failure
+        contact = failure.contact
+        if contact.services:
+            operation_has_worked = operation.worked_s > _NEVER
+        else:
+            operation_has_worked = operation.has_worked
+        has_vanished = contact.unreachable and self._up_s() > _NEVER
+        turns_away = contact.status in _TURNS_AWAY or has_vanished
+        is_batch_end = not outages.running
+        blip_s = min(BLIP_S, outages.limit_s)
+        doubt_s = min(DOUBT_S, outages.limit_s)
+        restart_s = min(RESTART_S, outages.limit_s)
+
+        if operation_has_worked and is_batch_end and len(operation.failing) <= outages.few:
+            return restart_s if turns_away else blip_s
+
+        if is_batch_end and len(operation.failing) <= outages.batch_samples / 2:
+            fails_alone = self._keeps_failing(lambda service: service.answered_s > self._began_s)
+            if fails_alone and failure.hung:
                 return 0.0
-            if is_unclear:
-                return min(DOUBT_S, limit_s)
-        if is_unclear and not has_worked:  # more likely a bug, so it is waited for only once
-            return 0.0 if operation.seems_broken else min(DOUBT_S, limit_s)
-        if self._is_one_prompt() and operation.given_up in (None, self._prompt):
-            # This prompt may be the cause. If the next one fails too, it is an outage.
-            if is_unclear:
-                return min(DOUBT_S, limit_s)
-            return min(RESTART_S, limit_s) if is_last and not turned_away else limit_s
+            if fails_alone and not failure.by_service:
+                return doubt_s
+
+        if not failure.by_service and not operation_has_worked:
+            return 0.0 if operation.seems_broken else doubt_s
+
+        if self._only_this_prompt_fails() and operation.given_up_prompt in (None, self._prompt):
+            if not failure.by_service:
+                return doubt_s
+            if is_batch_end and not turns_away:
+                return restart_s
+            return outages.limit_s
+
         return math.inf
 
     def _give_up(self) -> Verdict:
-        self._operation.given_up = self._prompt
-        self._operation.seems_broken |= not self._failure.by_service
+        self._operation.given_up_prompt = self._prompt
+        if not self._failure.by_service:
+            self._operation.seems_broken = True
         self.close()
         return Verdict.UNSCORED
 
-    def _is_one_prompt(self) -> bool:
-        return all(call._prompt == self._prompt for call in self._operation.failing)
-
-    def _down(self) -> ServiceDown:
-        where = " and ".join(self._failure.contact.services)
+    def _service_down(self) -> ServiceDown:
+        addresses = " and ".join(self._failure.contact.services)
+        source = f", from {addresses}" if addresses else ""
         return ServiceDown(
             f"{self._name} was unavailable for {self._outages.limit_s:g} s "
-            f"(environment.outage_timeout_s). The last error{where and f', from {where}'}: "
+            f"(environment.outage_timeout_s). The last error{source}: "
             f"{self._failure.error}. The waiting prompts are kept: repair its service, and resume "
             "the job. If the model's answers cause this error, catch it in your code and return a "
             "low reward"
         )
+
+
+def _involves_service(failure: Result) -> bool:
+    return failure.by_service or failure.contact.used
+
+
+def _clamp(value: float, lowest: float, highest: float) -> float:
+    return min(max(value, lowest), highest)
