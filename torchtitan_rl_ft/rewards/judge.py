@@ -79,12 +79,13 @@ class Judge:
         Raises:
             JudgeError: The question is too long or malformed, or is asked outside a reward.
         """
-        tickets, blocks = _tickets(), _in_event_loop()
-        if blocks and tickets[0].pid == os.getpid():  # this loop may be the one that answers
+        tickets = _tickets()
+        blocks = _in_event_loop()
+        if blocks and tickets[0].pid == os.getpid():
             tickets[0].blocked = True
             raise JudgeError(BLOCKS_LOOP)
         with socket.socket(socket.AF_UNIX) as line:
-            line.settimeout(None)  # whatever default the user's code has set
+            line.settimeout(None)
             line.connect(tickets[0].address)
             line.sendall(self._encode(tickets, messages, max_tokens, blocks))
             with line.makefile("rb") as reply:
@@ -92,7 +93,9 @@ class Judge:
 
     async def ask_async(self, messages: Question, *, max_tokens: int | None = None) -> str:
         """Like `ask`, for an `async` reward. Other calls run while this one waits."""
-        tickets, loop, reply = _tickets(), asyncio.get_running_loop(), b""
+        tickets = _tickets()
+        loop = asyncio.get_running_loop()
+        reply = b""
         with socket.socket(socket.AF_UNIX) as line:
             line.setblocking(False)
             while True:
@@ -101,7 +104,10 @@ class Judge:
                     break
                 await asyncio.sleep(_FULL_BACKLOG_S)
             await loop.sock_sendall(line, self._encode(tickets, messages, max_tokens, False))
-            while not reply.endswith(b"\n") and (data := await loop.sock_recv(line, 1 << 16)):
+            while not reply.endswith(b"\n"):
+                data = await loop.sock_recv(line, 1 << 16)
+                if not data:
+                    break
                 reply += data
         return _text(reply)
 
@@ -127,6 +133,7 @@ class Ticket:
 
 
 _current: ContextVar[Ticket | None] = ContextVar("ticket", default=None)
+
 _held: dict[Ticket, Callable[[], None]] = {}
 
 
@@ -136,7 +143,8 @@ def holding(ticket: Ticket | None, on_ask: Callable[[], None] = lambda: None) ->
     if ticket is None:
         yield
         return
-    before, _held[ticket] = _current.get(), on_ask
+    before = _current.get()
+    _held[ticket] = on_ask
     _current.set(ticket)
     try:
         yield
@@ -147,12 +155,14 @@ def holding(ticket: Ticket | None, on_ask: Callable[[], None] = lambda: None) ->
 
 def _tickets() -> list[Ticket]:
     """A thread or a lasting task of the user's may work for any call of this process."""
-    held, own = _held.copy(), _current.get()
+    held = _held.copy()
+    own = _current.get()
     tickets = [own] if own is not None and own in held else list(held)
     if not tickets:
         misplaced.set()
         raise JudgeError(MISPLACED)
-    held[tickets[0]]()
+    on_ask = held[tickets[0]]
+    on_ask()
     for ticket in tickets:
         ticket.asked = True
     return tickets

@@ -101,7 +101,9 @@ class _Group:
     responses: Sequence[Response]
     given: Given
     held_out: bool
+
     rounds: dict[PluginWorkers, OrderedCalls]
+
     results: dict[str, asyncio.Task[list[Score]]] = field(default_factory=dict)
 
     async def score(self, function: RewardFunction, positions: Sequence[int]) -> list[Score]:
@@ -121,10 +123,12 @@ class WeightedRewards:
         outages: Outages | None = None,
         tries: int = 1,
     ) -> None:
-        """If rewards are `optional`, a training group that gets none trains with rewards of 0.
-        Without `outages`, no call is repeated or waited for."""
-        self.outages, self._tries = outages, tries
-        self.terms, self._warn, self._limit, self._optional = terms, warn, limit, optional
+        self.terms = terms
+        self.outages = outages
+        self._warn = warn
+        self._limit = limit
+        self._optional = optional
+        self._tries = tries
         self._failures: Counter[str] = Counter()
 
     def is_waiting(self) -> bool:
@@ -139,10 +143,10 @@ class WeightedRewards:
         held_out: bool = False,
     ) -> Judged:
         """Raises RewardFailed, Quarantined, RewardBroken, ServiceDown."""
-        call = functools.partial(self._judge, prompt, responses, given, held_out)
+        call = functools.partial(self._score_group, prompt, responses, given, held_out)
         if self._optional:
-            return _filled(await call(), len(responses), math.nan if held_out else 0.0)
-        # One function may return None for most prompts, but their sum must yield a number.
+            default = math.nan if held_out else 0.0
+            return _with_default_reward(await call(), len(responses), default)
         name = f"the reward ({', '.join(term.spec for term in self.terms)})"
         if self._limit is None or not self._limit.is_initial(name):
             return await call()
@@ -150,28 +154,30 @@ class WeightedRewards:
             name, prompt, call, error_of=_no_number, held_out=held_out, slow=self.is_waiting
         )
 
-    async def _judge(
+    async def _score_group(
         self, prompt: Prompt, responses: Sequence[Response], given: Given, held_out: bool
     ) -> Judged:
-        shared = [t.function for t in self.terms if isinstance(t.function, WorkerReward)]
-        rounds = {
-            workers: OrderedCalls([f for f in shared if f.workers is workers], prompt, responses)
-            for workers in {function.workers for function in shared}
-        }
+        in_workers = [t.function for t in self.terms if isinstance(t.function, WorkerReward)]
+        rounds = {}
+        for workers in {function.workers for function in in_workers}:
+            functions = [function for function in in_workers if function.workers is workers]
+            rounds[workers] = OrderedCalls(functions, prompt, responses)
         group = _Group(prompt, responses, given, held_out, rounds)
         for term in self.terms:
-            group.results[term.name] = asyncio.create_task(self._scores(term, group))
+            group.results[term.name] = asyncio.create_task(self._watch_term(term, group))
         results = await asyncio.gather(*group.results.values())
+
         scores = {term.name: found for term, found in zip(self.terms, results, strict=True)}
         for term in self.terms:
             if errors := [score.error for score in scores[term.name] if score.error]:
                 self.report(f"reward {term.spec}", prompt, errors[0])
         weights = [term.weight for term in self.terms]
-        return Judged([weighted_sum(each, weights) for each in zip(*results, strict=True)], scores)
+        rewards = [weighted_sum(of_response, weights) for of_response in zip(*results, strict=True)]
+        return Judged(rewards, scores)
 
-    async def _scores(self, term: Term, group: _Group) -> list[Score]:
-        call = functools.partial(self._call, term, group)
-        if self._limit is None:  # as in `preview` and `check`
+    async def _watch_term(self, term: Term, group: _Group) -> list[Score]:
+        call = functools.partial(self._score_term, term, group)
+        if self._limit is None:
             try:
                 return await call()
             except NoJudge:
@@ -185,44 +191,44 @@ class WeightedRewards:
             slow=self.is_waiting,
         )
 
-    async def _call(self, term: Term, group: _Group) -> list[Score]:
-        function, prompt, count = term.function, group.prompt, len(group.responses)
+    async def _score_term(self, term: Term, group: _Group) -> list[Score]:
+        function, prompt = term.function, group.prompt
         if isinstance(function, GivenReward) and group.given:
-            found = (each.get(term.spec, Score()) for each in group.given)
-            return [replace(s, cause=s.cause or "response") if s.error else s for s in found]
+            return [_given_score(of_response, term.spec) for of_response in group.given]
 
-        async def score(places: Sequence[int]) -> list[Score]:
-            return await group.score(function, [shown[i] for i in places])
+        async def score(indices: Sequence[int]) -> list[Score]:
+            return await group.score(function, [positions[i] for i in indices])
 
         if self.outages is None:
-            shown = await self._await_turn(term, group)
-            scores = await group.score(function, shown)
+            positions = await self._wait_for_earlier_terms(term, group)
+            scores = await group.score(function, positions)
         else:
-            which = hash((prompt.index, prompt.text))
-            label, began_s = _label(term.spec), clock.now()
-            scoring = GroupScoring(score, self.outages, label, which, self._tries, began_s)
-            shown = await self._await_turn(term, group)
-            together = function.batched and len(shown) > 1
-            scores = await (scoring.together if together else scoring.each)(len(shown))
-        scored = dict(zip(shown, scores, strict=True))
-        return [scored.get(i, SKIPPED) for i in range(count)]
+            began_s = clock.now()
+            prompt_id = hash((prompt.index, prompt.text))
+            label = _label(term.spec)
+            scoring = GroupScoring(score, self.outages, label, prompt_id, self._tries, began_s)
+            positions = await self._wait_for_earlier_terms(term, group)
+            if function.batched and len(positions) > 1:
+                scores = await scoring.together(len(positions))
+            else:
+                scores = await scoring.each(len(positions))
+        scored = dict(zip(positions, scores, strict=True))
+        return [scored.get(i, SKIPPED) for i in range(len(group.responses))]
 
-    async def _await_turn(self, term: Term, group: _Group) -> list[int]:
-        """Wait for the earlier functions of its file. Returns the responses left to score."""
-        function, earlier = term.function, []
+    async def _wait_for_earlier_terms(self, term: Term, group: _Group) -> list[int]:
+        function = term.function
+        earlier_scores: list[list[Score]] = []
         if isinstance(function, WorkerReward):
             before = group.rounds[function.workers].before(function)
-            earlier = [await group.results[t.name] for t in self.terms if t.function in before]
+            for other in self.terms:
+                if other.function in before:
+                    earlier_scores.append(await group.results[other.name])
         elif isinstance(function, InProcessReward):
             for other in self.terms[: self.terms.index(term)]:
-                same = PluginSpec.parse(other.spec).location == PluginSpec.parse(term.spec).location
-                if (
-                    same
-                    and isinstance(other.function, InProcessReward)
-                    and not other.function.is_async
-                ):
+                if _is_sync_in_process(other.function) and _same_module(other.spec, term.spec):
                     await asyncio.wait([group.results[other.name]])
-        return [i for i in range(len(group.responses)) if not any(s[i].error for s in earlier)]
+        positions = range(len(group.responses))
+        return [i for i in positions if not any(scores[i].error for scores in earlier_scores)]
 
     def report(self, what: str, prompt: Prompt, error: str, result: str = "") -> None:
         """Log a failure of the user's code, and warn at growing intervals for each `result`."""
@@ -230,7 +236,8 @@ class WeightedRewards:
         count = self._failures[what + result]
         message = f"{what} failed on {describe_prompt(prompt)}: {error}{result}"
         logger.info("%s", message)
-        if count <= WARN_FIRST_FAILURES or count.bit_count() == 1:
+        is_power_of_two = count.bit_count() == 1
+        if count <= WARN_FIRST_FAILURES or is_power_of_two:
             self._warn(message + (f" ({count} prompts so far)" if count > 1 else ""))
 
     async def close(self) -> None:
@@ -243,18 +250,37 @@ def _label(spec: str) -> str:
     return f"rl.reward = {spec!r}"
 
 
+def _is_sync_in_process(function: RewardFunction) -> bool:
+    return isinstance(function, InProcessReward) and not function.is_async
+
+
+def _same_module(spec: str, other: str) -> bool:
+    return PluginSpec.parse(spec).location == PluginSpec.parse(other).location
+
+
+def _given_score(scores: Mapping[str, Score], spec: str) -> Score:
+    score = scores.get(spec, Score())
+    if score.error and not score.cause:
+        return replace(score, cause="response")
+    return score
+
+
 def _group_error(scores: Sequence[Score]) -> str | None:
     """The first error, if the function failed for every response. Empty if it got none."""
     errors = [score.error for score in scores if score is not SKIPPED]
-    return next(iter(errors), "") if all(errors) else None
+    if not errors:
+        return ""
+    return errors[0] if all(errors) else None
 
 
-def _filled(judged: Judged, responses: int, reward: float) -> Judged:
-    """If no response has a reward, give `reward` to those for which no function failed."""
+def _with_default_reward(judged: Judged, responses: int, default: float) -> Judged:
     if not _no_number(judged):
         return judged
-    failed = (any(each[i].error for each in judged.scores.values()) for i in range(responses))
-    return Judged([math.nan if each else reward for each in failed], judged.scores)
+    rewards = []
+    for i in range(responses):
+        has_failed = any(scores[i].error for scores in judged.scores.values())
+        rewards.append(math.nan if has_failed else default)
+    return Judged(rewards, judged.scores)
 
 
 def _no_number(judged: Judged) -> str | None:
@@ -284,33 +310,27 @@ async def open_rewards(
     specs = reward_specs(rl.reward)
     weights = rl.reward_weights or [1.0] * len(specs)
     if ENVIRONMENT in given:
-        specs, weights = [*specs, ENVIRONMENT], [*weights, 1.0]
+        specs = [*specs, ENVIRONMENT]
+        weights = [*weights, 1.0]
     args = _slime_args(resolved, context)
-    advise = warn if limit else logger.warning  # `check` takes all that `warn` gets for errors
+    advise = warn if limit else logger.warning
     settings = WorkerSettings(
-        rl.reward_timeout_s,
-        rl.reward_workers,
-        args,
-        step,
-        rl.reward_concurrency,
-        advise,
-        epochs_per_step,
-        images,
+        timeout_s=rl.reward_timeout_s,
+        workers=rl.reward_workers,
+        args=args,
+        step=step,
+        concurrency=rl.reward_concurrency,
+        warn=advise,
+        epochs_per_step=epochs_per_step,
+        images=images,
     )
-    optional, tries = bool(rl.teacher) and not rl.reward, rl.max_prompt_failures
-    rewards = WeightedRewards([], warn, limit, optional=optional, outages=outages, tries=tries)
-    own = [spec for spec in specs if spec not in given]
-    if rl.isolate_rewards:
-        sharing = [[spec] for spec in own]
-        _warn_of_lost_sharing(own, advise)
-    elif in_workers:
-        sharing = _sharing_code(own)
-    else:
-        if any(map(_is_module, own)):
-            network.install(is_worker=False)  # before a module is imported into this process
-        sharing = _sharing_code([spec for spec in own if not runs_in_process(spec)])
+    optional = bool(rl.teacher) and not rl.reward
+    rewards = WeightedRewards(
+        [], warn, limit, optional=optional, outages=outages, tries=rl.max_prompt_failures
+    )
+    to_load = [spec for spec in specs if spec not in given]
     workers: dict[str, PluginWorkers] = {}
-    for shared in sharing:
+    for shared in _worker_sets(to_load, rl.isolate_rewards, in_workers, advise):
         workers |= dict.fromkeys(shared, PluginWorkers("rl.reward", shared, context, settings))
     try:
         for name, spec, weight in zip(_names(specs), specs, weights, strict=True):
@@ -333,6 +353,19 @@ async def open_rewards(
         await rewards.close()
         raise
     return rewards
+
+
+def _worker_sets(
+    specs: Sequence[str], isolate: bool, in_workers: bool, advise: Callable[[str], None]
+) -> list[list[str]]:
+    if isolate:
+        _warn_of_lost_sharing(specs, advise)
+        return [[spec] for spec in specs]
+    if in_workers:
+        return _sharing_code(specs)
+    if any(map(_is_module, specs)):
+        network.install(is_worker=False)
+    return _sharing_code([spec for spec in specs if not runs_in_process(spec)])
 
 
 def load_reward(spec: str, context: PluginContext) -> Reward:
@@ -362,12 +395,16 @@ def _is_module(spec: str) -> bool:
 
 def _sharing_code(specs: Sequence[str]) -> list[list[str]]:
     """Group the functions of one file, module or script, and those that import the same file."""
-    sources, parsed = kept_code.sources(), {spec: PluginSpec.parse(spec) for spec in specs}
-    code = {spec: {p.location, *sources.imported[sources.add(p)]} for spec, p in parsed.items()}
+    sources = kept_code.sources()
+    code = {}
+    for spec in dict.fromkeys(specs):
+        parsed = PluginSpec.parse(spec)
+        code[spec] = {parsed.location, *sources.imported[sources.add(parsed)]}
     groups: list[set[str]] = []
     for spec in specs:
         joined = [group for group in groups if any(code[spec] & code[other] for other in group)]
-        groups = [group for group in groups if group not in joined] + [{spec}.union(*joined)]
+        groups = [group for group in groups if group not in joined]
+        groups.append({spec}.union(*joined))
     return [sorted(group, key=specs.index) for group in groups]
 
 

@@ -27,7 +27,15 @@ from torchtitan_rl_ft.plugins.stacks import log_stack_on_signals, logging_stack_
 from torchtitan_rl_ft.plugins.workers.child import failure
 from torchtitan_rl_ft.plugins.workers.overlap import OverlappingCalls
 from torchtitan_rl_ft.rewards import swift
-from torchtitan_rl_ft.rewards.conventions import NATIVE, SIGNATURES, SWIFT, TRL, RewardCall, detect
+from torchtitan_rl_ft.rewards.conventions import (
+    NATIVE,
+    SIGNATURES,
+    SWIFT,
+    TRL,
+    Convention,
+    RewardCall,
+    detect,
+)
 from torchtitan_rl_ft.rewards.judge import Ticket, holding
 from torchtitan_rl_ft.rewards.scores import Score
 from torchtitan_rl_ft.rewards.shared_state import linked_sets
@@ -39,12 +47,12 @@ _images: RewardImages | None = None
 """None in an environment's worker, whose rows stay as they are."""
 
 _called: set[object] = set()
+
 _service_errors: deque[str] = deque(maxlen=1000)
 
 
 class RewardWorker:
     def __init__(self, spec: str, seed: int, model_path: str, args: dict[str, Any]) -> None:
-        """Raises ConfigError."""
         event_loop()
         self._args = args
         self.function: Any = loading.find("rl.reward", spec)
@@ -58,21 +66,9 @@ class RewardWorker:
             else:
                 self.function = loading.load("rl.reward", spec, context)
             self._options = {}
-        # As in the rollout process, a `module:name` plug-in may name its parameters freely.
-        default = None if PluginSpec.parse(spec).is_file else NATIVE
-        if PluginSpec.parse(spec).is_object and _takes_keywords(self.function):
-            default = TRL
-        convention = None
-        if callable(self.function):
-            convention = SWIFT if for_swift else detect(self.function) or default
-        if convention is None:
-            raise ConfigError(
-                f"rl.reward = {spec!r}: cannot tell how to call it. Name its parameters "
-                f"{SIGNATURES}"
-            )
-        self.convention = convention
+        self.convention = _convention_of(self.function, spec, for_swift)
         self._last_call: RewardCall | None = None
-        self.greeting = [convention.name, convention.batched, is_async(self.function)]
+        self.greeting = [self.convention.name, self.convention.batched, is_async(self.function)]
 
     def answer(self, request: dict[str, Any]) -> dict[str, Any]:
         return awaited(self.start(request))
@@ -101,13 +97,13 @@ class RewardWorker:
         call = self._last_call
         if call is None or not call.lists:
             return False
-        new = replace(call, lists={}, options={})
+        fresh = replace(call, lists={}, options={})
         as_chat = replace(call.prompt, raw=[{"role": "user", "content": call.prompt.question}])
-        for each in (new, replace(new, prompt=as_chat)):
+        for each in (fresh, replace(fresh, prompt=as_chat)):
             TRL.call(lambda **_: [None] * len(call.responses), each)
         try:
-            return any(not _same(lists, new.lists[chat]) for chat, lists in call.lists.items())
-        except Exception:  # a function has added something that cannot be compared
+            return any(not _same(lists, fresh.lists[chat]) for chat, lists in call.lists.items())
+        except Exception:
             return True
 
     def close(self) -> None:
@@ -117,7 +113,6 @@ class RewardWorker:
 
 class FilterWorker:
     def __init__(self, spec: str, seed: int, model_path: str) -> None:
-        """Raises ConfigError."""
         self.function = loading.load("rl.filter", spec, _context(seed, model_path))
         if not callable(self.function):
             raise ConfigError(f"rl.filter = {spec!r} cannot be called")
@@ -126,6 +121,22 @@ class FilterWorker:
     def start(self, request: dict[str, Any]) -> Any:
         reason = awaited(self.function(Prompt.from_json(request["prompt"]), request["rewards"]))
         return {"reason": None if reason is None else str(reason)}
+
+
+def _convention_of(function: Any, spec: str, for_swift: bool) -> Convention:
+    if callable(function):
+        if for_swift:
+            return SWIFT
+        if detected := detect(function):
+            return detected
+        parsed = PluginSpec.parse(spec)
+        if parsed.is_object and _takes_keywords(function):
+            return TRL
+        if not parsed.is_file:
+            return NATIVE
+    raise ConfigError(
+        f"rl.reward = {spec!r}: cannot tell how to call it. Name its parameters {SIGNATURES}"
+    )
 
 
 def _same(a: Any, b: Any) -> bool:
@@ -144,12 +155,11 @@ def _same(a: Any, b: Any) -> bool:
 def _takes_keywords(function: Any) -> bool:
     try:
         return inspect.getfullargspec(function).varkw is not None
-    except TypeError:  # compiled code
+    except TypeError:
         return False
 
 
 def _context(seed: int, model_path: str) -> PluginContext:
-    # An environment's interpreter imports this module, and may lack the tokenizers library.
     from torchtitan_rl_ft.models.tokenizer import load_tokenizer
 
     return PluginContext(seed, load_tokenizer(Path(model_path)), Path(model_path))
@@ -162,24 +172,26 @@ def _answer(
 ) -> dict[str, Any]:
     if "cancel" in request:
         return calls.cancel(request["cancel"])
-    call_id, ticket = request.pop("id", None), request.pop("ticket", None)
-    ticket = ticket and Ticket(**ticket)
-    worker, trace = workers[request.pop("spec")], calls.channel.trace(call_id)
-    # Comparing the arguments takes time. It matters once calls are repeated.
-    compares = request.pop("is_retry", False) or worker not in _called
+    call_id = request.pop("id", None)
+    ticket_fields = request.pop("ticket", None)
+    ticket = Ticket(**ticket_fields) if ticket_fields else None
+    worker = workers[request.pop("spec")]
+    trace = calls.channel.trace(call_id)
+    check_arguments = request.pop("is_retry", False) or worker not in _called
     _called.add(worker)
     with trace.running():
         try:
             with holding(ticket):
                 answer = worker.start(request)
-        except Exception as e:  # the user's code
-            answer, compares = failure(e), True
+        except Exception as e:
+            answer = failure(e)
+            check_arguments = True
     found = {}
-    if compares and len(workers) > 1 and isinstance(worker, RewardWorker):
+    if check_arguments and len(workers) > 1 and isinstance(worker, RewardWorker):
         found["arguments_changed"] = worker.arguments_changed()
     if not inspect.isawaitable(answer):
         trace.close()
-        return answer | found | _used(ticket, trace) | _staleness(answer)
+        return answer | found | _observations(ticket, trace) | _staleness(answer)
     call = _finish(answer, ticket, trace, found)
     return awaited(call) if call_id is None else calls.start(call_id, call)
 
@@ -191,9 +203,9 @@ async def _finish(
         try:
             with holding(ticket):
                 answer = await pending
-        except (Exception, SystemExit, asyncio.CancelledError) as e:  # the user's code
+        except (Exception, SystemExit, asyncio.CancelledError) as e:
             answer = failure(e)
-    return answer | found | _used(ticket, trace) | _staleness(answer)
+    return answer | found | _observations(ticket, trace) | _staleness(answer)
 
 
 def _staleness(answer: dict[str, Any]) -> dict[str, bool]:
@@ -206,30 +218,29 @@ def _staleness(answer: dict[str, Any]) -> dict[str, bool]:
         if contact.failed or contact.denied:
             _service_errors.append(answer["error"])
         return {}
-    return {"stale": answer["error"] in _service_errors or bool(contact.failed and _service_errors)}
+    repeats_error = answer["error"] in _service_errors
+    still_disconnected = contact.failed and bool(_service_errors)
+    return {"stale": repeats_error or still_disconnected}
 
 
-def _used(ticket: Ticket | None, trace: Trace) -> dict[str, Any]:
-    """What the call has met on the network, whether it has asked a judge, and whether this process
-    holds GPU memory, has failed to read an image, or has used the text of a relative path."""
-    on_gpu = getattr(sys.modules.get("torch.cuda"), "is_initialized", bool)()
+def _observations(ticket: Ticket | None, trace: Trace) -> dict[str, Any]:
+    is_initialized = getattr(sys.modules.get("torch.cuda"), "is_initialized", lambda: False)
     return {
         "contact": vars(trace.contact),
         "asked": bool(ticket and ticket.asked),
-        "on_gpu": on_gpu,
-        "lost": _images and _images.lost,
-        "misleading_paths": _images and _images.has_misleading_paths,
+        "on_gpu": is_initialized(),
+        "lost": _images.lost if _images else None,
+        "misleading_paths": _images.has_misleading_paths if _images else None,
     }
 
 
 def serve(
     key: str, specs: list[str], args: dict[str, Any], images: str | None = None, **plugin: Any
 ) -> None:
-    from torchtitan_rl_ft.rewards.images import RewardImages  # an environment may lack its imports
+    from torchtitan_rl_ft.rewards.images import RewardImages
 
     global _images
     _images = RewardImages(Path(images) if images else None, Path(plugin["model_path"]))
-    # The function and its subprocesses must neither read requests nor print into the answers.
     calls = OverlappingCalls(os.dup(0), os.dup(1))
     os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
     os.dup2(2, 1)

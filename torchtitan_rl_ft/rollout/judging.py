@@ -84,23 +84,25 @@ class Scorer:
         held_out: bool = False,
     ) -> Judged:
         """The rewards of finished episodes. `Judged.scores` omits those with a fixed reward."""
-        scored = [i for i, episode in enumerate(episodes) if episode.fixed_reward is None]
+        to_score = [i for i, episode in enumerate(episodes) if episode.fixed_reward is None]
         judged = Judged([], {})
-        if scored:
-            shown, given = [responses[i] for i in scored], [episodes[i].scores for i in scored]
+        if to_score:
+            shown = [responses[i] for i in to_score]
+            given = [episodes[i].scores for i in to_score]
             judged = await self.rewards.judge(prompt, shown, given, held_out=held_out)
-        found = iter(judged.rewards)
-        rewards = [next(found) if e.fixed_reward is None else e.fixed_reward for e in episodes]
-        own = {
-            i: {name: scores[place] for name, scores in judged.scores.items()}
-            for place, i in enumerate(scored)
-        }
-        blame([episodes[i] for i in scored], list(own.values()))
+        computed = iter(judged.rewards)
+        rewards = [next(computed) if e.fixed_reward is None else e.fixed_reward for e in episodes]
+
+        scores_by_episode: dict[int, dict[str, Score]] = {}
+        for place, i in enumerate(to_score):
+            scores_by_episode[i] = {name: scores[place] for name, scores in judged.scores.items()}
+        blame([episodes[i] for i in to_score], list(scores_by_episode.values()))
         rewards = with_error_rewards(rewards, episodes, self.error_reward)
+
         if self.limit is not None and not held_out:
-            unjudged = (i for i, reward in enumerate(rewards) if math.isnan(reward))
-            errors = (_why_unjudged(episodes[i], own.get(i, {})) for i in unjudged)
-            self.limit.count_unjudged(list(filter(None, errors)), len(episodes))
+            unscored = [i for i, reward in enumerate(rewards) if math.isnan(reward)]
+            errors = [_why_unscored(episodes[i], scores_by_episode.get(i, {})) for i in unscored]
+            self.limit.count_unjudged([error for error in errors if error], len(episodes))
         return Judged(rewards, judged.scores)
 
     async def watch_environment(
@@ -114,46 +116,60 @@ class Scorer:
         """Play a group, and report the failures of its environment."""
         if self.environment is None or self.limit is None:
             return await play()
-        section, pool = self.environment.config.environment, self.environment.pool
-
-        def error_of(_: None) -> str | None:
-            errors, works = [], False
-            ended = any(e.transcript and e.transcript.outcome == "done" for e in episodes)
-            erred = any(e.transcript and e.transcript.outcome == "error" for e in episodes)
-            reports: dict[str, str] = {}
-            for episode in episodes:
-                played = episode.transcript
-                assert played is not None
-                observed = len(played.messages) > played.turns + played.call_errors
-                if not played.error:
-                    # A reply without a call shows nothing about the tools.
-                    works |= observed or (played.outcome == "done" and not episode.has_tools)
-                elif played.outcome == "abandoned" and (observed or played.error == ROLE_RESTARTED):
-                    continue
-                elif played.outcome != "timeout" or section.timeout_reward is None:
-                    reports.setdefault(BLAMED if episode.blamed else "", played.error)
-                    if played.outcome == "error" and ended and (observed or not played.calls):
-                        works = True  # another episode has avoided it, and not by avoiding tools
-                    elif played.outcome not in LIMITS:
-                        errors.append(played.error)
-            for result, error in reports.items():
-                self.rewards.report(section.key, prompt, error, result)
-            if works:  # an episode at a limit may not have come as far as the bug
-                return "" if erred and not ended else None
-            return next(iter(errors), pool.tools_broken)
-
         await self.limit.watch(
-            section.key, prompt, play, error_of=error_of, held_out=held_out, slow=lambda: True
+            self.environment.config.environment.key,
+            prompt,
+            play,
+            error_of=lambda _: self._review_episodes(prompt, episodes),
+            held_out=held_out,
+            slow=lambda: True,
         )
 
+    def _review_episodes(self, prompt: Prompt, episodes: Sequence[Episode]) -> str | None:
+        assert self.environment is not None
+        section = self.environment.config.environment
+        any_done = any(e.transcript and e.transcript.outcome == "done" for e in episodes)
+        any_error = any(e.transcript and e.transcript.outcome == "error" for e in episodes)
+        works = False
+        errors: list[str] = []
+        to_report: dict[str, str] = {}
+        for episode in episodes:
+            played = episode.transcript
+            assert played is not None
+            has_observation = len(played.messages) > played.turns + played.call_errors
+            if not played.error:
+                if has_observation or (played.outcome == "done" and not episode.has_tools):
+                    works = True
+                continue
+            was_interrupted = has_observation or played.error == ROLE_RESTARTED
+            if played.outcome == "abandoned" and was_interrupted:
+                continue
+            if played.outcome == "timeout" and section.timeout_reward is not None:
+                continue
 
-def _why_unjudged(episode: Episode, scores: Mapping[str, Score]) -> str:
-    """Empty if a reward declined to judge it, or if a restart abandoned it."""
+            to_report.setdefault(BLAMED if episode.blamed else "", played.error)
+            only_failed_calls = played.calls > 0 and not has_observation
+            if played.outcome == "error" and any_done and not only_failed_calls:
+                works = True
+            elif played.outcome not in LIMITS:
+                errors.append(played.error)
+
+        for consequence, error in to_report.items():
+            self.rewards.report(section.key, prompt, error, consequence)
+        if not works:
+            return errors[0] if errors else self.environment.pool.tools_broken
+        if any_error and not any_done:
+            return ""
+        return None
+
+
+def _why_unscored(episode: Episode, scores: Mapping[str, Score]) -> str:
     for name, score in scores.items():
         if score.error:
             return f"the reward {name}: {score.error}"
-    error = episode.transcript.error if episode.transcript and not scores else ""
-    return "" if error == ROLE_RESTARTED else error
+    if scores or episode.transcript is None or episode.transcript.error == ROLE_RESTARTED:
+        return ""
+    return episode.transcript.error
 
 
 @contextlib.asynccontextmanager
@@ -179,7 +195,8 @@ async def open_environment(
         outages = _outages(resolved, warn, events)
         pool = await _open_after_outage(resolved, warn, step, outages)
     else:
-        pool, outages = await EnvironmentPool.open(resolved, warn, step), None
+        outages = None
+        pool = await EnvironmentPool.open(resolved, warn, step)
     pool.epochs_per_step = epochs_per_step
     environment = JobEnvironment(config, codec, chat, pool, outages, warn)
     async with contextlib.aclosing(environment):
@@ -207,7 +224,8 @@ def _outages(resolved: Resolved, warn: Callable[[str], None], events: EventSink 
             lost_s=round(lasted_s or 0.0, 3),
         )
 
-    rl, limit_s = resolved.sections.rl, resolved.sections.environment.outage_timeout_s
+    rl = resolved.sections.rl
+    limit_s = resolved.sections.environment.outage_timeout_s
     return Outages(limit_s, rl.groups_per_step * rl.samples_per_prompt, warn, report)
 
 
@@ -222,13 +240,13 @@ async def _open_after_outage(
             try:
                 return await EnvironmentPool.open(resolved, warn, step)
             except ConfigError as e:
-                may_pass = start_count() > 1 or isinstance(e.__cause__, Disconnected)
+                is_away = isinstance(e.__cause__, Disconnected)
+                may_pass = start_count() > 1 or is_away
                 if not (may_pass and holds_run(resolved)):
                     raise
                 try:
                     await call.failed(Result(error=str(e), by_service=True), 1, certain=True)
                 except ServiceDown as down:
-                    is_away = isinstance(e.__cause__, Disconnected)
                     raise ConfigError(transient_if(is_away or is_transient(e), str(down))) from e
 
 
@@ -245,29 +263,16 @@ async def open_scorer(
 ) -> AsyncIterator[Scorer]:
     """Load `rl.reward` and `rl.filter`. A process may have only one scorer open at a time. Raises
     ConfigError, OSError."""
-    rl, timeout_s = resolved.sections.rl, resolved.sections.rollout.request_timeout_s
+    timeout_s = resolved.sections.rollout.request_timeout_s
     silence_s = BLOCKED_SHARE * resolved.sections.recovery.rank_silence_timeout_s
-    initial, prompts = rl.max_reward_failures, resolved.get("training.steps") * rl.groups_per_step
-    if not resolved.is_set("rl.max_reward_failures"):
-        # Failed samples fill batches, so a short job could complete before it reaches the limit.
-        initial = max(initial, math.ceil(FIRST_SAMPLES / rl.samples_per_prompt))
-        initial = min(initial, prompts or initial)
-    shrinks = initial and prompts and not resolved.is_set("rl.max_dropped_batches")
-    limits = FailureLimits(
-        initial=initial,
-        later=rl.max_dropped_batches * rl.groups_per_step,
-        tries=rl.max_prompt_failures,
-        grace_s=rl.reward_timeout_s,
-        batch=rl.groups_per_step,
-        left=lambda: prompts - step() * rl.groups_per_step if shrinks else math.inf,
-    )
+    limits = _failure_limits(resolved, step)
     async with contextlib.AsyncExitStack() as stack:
         log = stack.enter_context(contextlib.closing(CallLog(resolved.run_folder)))
-        history = _recover(resolved, warn)
+        history = _load_history(resolved, warn)
         guard = CallGuard(log, history, blocked_s=min(timeout_s, silence_s), stuck_s=2 * timeout_s)
         stack.callback(guard.close)
         limit = stack.enter_context(contextlib.closing(FailureLimit(history, limits)))
-        ask = await _open_filter(resolved, context, guard, limit, stack)
+        group_filter = await _open_filter(resolved, context, guard, limit, stack)
         given = environment.rewards if environment else ()
         outages = _outages(resolved, warn, events)
         rewards = await open_rewards(
@@ -285,18 +290,43 @@ async def open_scorer(
         stack.push_async_callback(rewards.close)
         opened = stack.pop_all()
     try:
-        yield Scorer(rewards, ask, environment, limit, resolved.sections.environment.error_reward)
+        error_reward = resolved.sections.environment.error_reward
+        yield Scorer(rewards, group_filter, environment, limit, error_reward)
     finally:
         try:
             async with asyncio.timeout(resolved.sections.rollout.cleanup_timeout):
                 await opened.aclose()
-        except Exception as e:  # the user's code must not fail a finished run
+        except Exception as e:
             logger.exception("close() of the reward failed")
             warn(f"close() of rl.reward failed: {type(e).__name__}: {e}")
 
 
-def _recover(resolved: Resolved, warn: Callable[[str], None]) -> PluginHistory:
-    """The stored history, updated with the crash of the previous process."""
+def _failure_limits(resolved: Resolved, step: Callable[[], int]) -> FailureLimits:
+    rl = resolved.sections.rl
+    total_prompts = resolved.get("training.steps") * rl.groups_per_step
+    initial = rl.max_reward_failures
+    if not resolved.is_set("rl.max_reward_failures"):
+        initial = max(initial, math.ceil(FIRST_SAMPLES / rl.samples_per_prompt))
+        if total_prompts:
+            initial = min(initial, total_prompts)
+    later_limit_shrinks = (
+        initial and total_prompts and not resolved.is_set("rl.max_dropped_batches")
+    )
+
+    def prompts_left() -> float:
+        return total_prompts - step() * rl.groups_per_step if later_limit_shrinks else math.inf
+
+    return FailureLimits(
+        initial=initial,
+        later=rl.max_dropped_batches * rl.groups_per_step,
+        tries=rl.max_prompt_failures,
+        grace_s=rl.reward_timeout_s,
+        batch=rl.groups_per_step,
+        left=prompts_left,
+    )
+
+
+def _load_history(resolved: Resolved, warn: Callable[[str], None]) -> PluginHistory:
     rl, run = resolved.sections.rl, resolved.run_folder
     environment = [spec for _, spec in resolved.sections.environment.plugins]
     code = loading.fingerprint([*reward_specs(rl.reward), rl.filter, *environment])
