@@ -105,19 +105,20 @@ def result_of(state: JobState) -> RunResult:
         return result
     try:
         result = _with_run(result, Resolved.read(state["run_folder"], only_to_look=True))
-    except (OSError, ConfigError) as e:  # failing storage may be why the job has ended
+    except (OSError, ConfigError) as e:
         warnings.warn(f"the result has no metrics: cannot read the run: {e}", stacklevel=3)
     return result if state.get("started") else replace(result, ettr=None)
 
 
 def _with_run(result: RunResult, job: Resolved) -> RunResult:
-    folder, follower = job.run_folder, follower_of(job, DETAIL_S)
+    folder = job.run_folder
+    follower = follower_of(job, DETAIL_S)
     summary = summary_of(job, f"{result.cause} (exit code {result.exit_code})", follower)
     report = json.loads(text_of(summary.to_json()))
     evaluations = evaluations_of(follower.model.segments)[""]
     journal = StoredRun(folder.journal)
-    final = [summary.steps] if result.ok and summary.steps else []
-    evaluated = [e.step for e in evaluations] if job.sections.export.best else []
+    final_steps = [summary.steps] if result.ok and summary.steps else []
+    evaluated_steps = [e.step for e in evaluations] if job.sections.export.best else []
     return replace(
         result,
         steps=summary.steps,
@@ -125,9 +126,9 @@ def _with_run(result: RunResult, job: Resolved) -> RunResult:
         evaluations=[asdict(e) for e in evaluations],
         faults=report["fault_records"],
         ettr=summary.ettr.strict.ratio if summary.ettr else None,
-        export_path=_export_of(folder.export, final, journal),
-        adapter_path=_export_of(beside(folder.export), final, journal),
-        best_export_path=_export_of(folder.export_best, evaluated, journal),
+        export_path=_export_of(folder.export, final_steps, journal),
+        adapter_path=_export_of(beside(folder.export), final_steps, journal),
+        best_export_path=_export_of(folder.export_best, evaluated_steps, journal),
         report=report,
     )
 
@@ -136,6 +137,7 @@ def _export_of(path: Path, steps: list[int], journal: StoredRun) -> Path | None:
     """`path`, if it holds this run's weights of one of `steps`. The step alone does not prove it:
     a resume may have trained that step again."""
     record = read_record(path) or {}
-    if (step := record.get("step", -1)) not in steps:
+    step = record.get("step", -1)
+    if step not in steps:
         return None
     return path if step == 0 or record.get("token") == journal.history_id(step) else None

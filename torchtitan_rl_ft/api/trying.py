@@ -107,19 +107,34 @@ def evaluate(
         print(before["reward/mean"], after["reward/mean"])
         ```
     """
-    for name, count, least in (("step", step, 0), ("prompts", prompts, 1), ("samples", samples, 1)):
-        if not (count is None or (str(count).isdecimal() and int(str(count)) >= least)):
-            raise ConfigError(f"{name} must be an integer of at least {least}, got {count!r}")
+    _check_count("step", step, least=0)
+    _check_count("prompts", prompts, least=1)
+    _check_count("samples", samples, least=1)
     if split not in (None, "train", "held-out"):
         raise ConfigError(f'split must be "train" or "held-out", got {split!r}')
     if pass_reward is not None:
         if not (isinstance(pass_reward, numbers.Real) and math.isfinite(pass_reward)):
             raise ConfigError(f"pass_reward must be a number, got {pass_reward!r}")
         pass_reward = float(pass_reward)
-    options = {"model": model, "step": step, "split": split, "prompts": prompts, "out": out}
-    options |= {"samples": samples, "pass-reward": pass_reward}
+    options = {
+        "model": model,
+        "step": step,
+        "split": split,
+        "prompts": prompts,
+        "out": out,
+        "samples": samples,
+        "pass-reward": pass_reward,
+    }
     words = (f"--{name}={value}" for name, value in options.items() if value is not None)
     return _found(call("evaluate", ["eval", *words], config_file, overrides))
+
+
+def _check_count(name: str, count: object, least: int) -> None:
+    if count is None:
+        return
+    text = str(count)
+    if not text.isdecimal() or int(text) < least:
+        raise ConfigError(f"{name} must be an integer of at least {least}, got {count!r}")
 
 
 def _found(state: JobState) -> dict[str, Any]:

@@ -37,8 +37,9 @@ class ConfigError(Exception):
 
     @property
     def exit_code(self) -> int:
-        may_pass = self.problems and all(isinstance(each, Transient) for each in self.problems)
-        return ExitCode.FAILED if may_pass else ExitCode.CONFIG
+        if self.problems and all(isinstance(each, Transient) for each in self.problems):
+            return ExitCode.FAILED
+        return ExitCode.CONFIG
 
 
 def near_miss(word: str, known: Iterable[str]) -> str:
@@ -50,11 +51,13 @@ def near_miss(word: str, known: Iterable[str]) -> str:
 
 def counted(count: int, noun: str) -> str:
     """`1 step`, or `2 steps`."""
-    return f"{count} {noun}{'s' * (count != 1)}"
+    return f"{count} {noun}" if count == 1 else f"{count} {noun}s"
 
 
 def listed(items: Sequence[str], conjunction: str = "and") -> str:
     """`a, b and c`, cut short if there are many."""
     if len(items) > MOST_LISTED:
         items = [*items[: MOST_LISTED - 1], f"{len(items) - MOST_LISTED + 1} more"]
-    return f"{', '.join(items[:-1])} {conjunction} {items[-1]}" if items[1:] else "".join(items)
+    if len(items) < 2:
+        return "".join(items)
+    return f"{', '.join(items[:-1])} {conjunction} {items[-1]}"
