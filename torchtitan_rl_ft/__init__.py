@@ -1,8 +1,10 @@
 """RL post-training on TorchTitan that does not stop when machines do.
 
-`run` starts a job, and `preview` and `evaluate` try one. The other names here are the types for
-your own rewards, prompt sources, losses and environments (docs/reference/python-api.md). Each is
-imported on first use, without torch.
+`run` trains a model. `preview` shows a job's data and tries its reward, and `evaluate` scores a
+model, both without training. The other names here are the types for your own rewards, prompt
+sources, losses and environments (docs/reference/python-api.md).
+
+Each name is imported on first use, and none of them imports torch.
 """
 
 import os
@@ -53,8 +55,10 @@ _MODULES = {
     ),
     "rewards.judge": ("Judge", "JudgeError"),
 }
+"""The public names that each submodule defines. `__getattr__` imports them from there."""
 
-TYPE_CHECKING = False  # spares every process the import of `typing`
+# Defining this flag here, instead of importing it, saves every process the import of `typing`.
+TYPE_CHECKING = False
 if TYPE_CHECKING:
     from torchtitan_rl_ft.api.result import RunResult
     from torchtitan_rl_ft.api.running import run
@@ -72,9 +76,10 @@ if TYPE_CHECKING:
         Reward,
     )
     from torchtitan_rl_ft.rewards.judge import Judge, JudgeError
-else:  # a type checker that sees `__getattr__` accepts misspelled names
-
+else:
+    # Type checkers must not see `__getattr__`, or they would accept any misspelled name.
     def __getattr__(name: str) -> object:
+        """Import a public name from its submodule when a program first uses it."""
         from importlib import import_module
 
         for module, names in _MODULES.items():
@@ -84,13 +89,17 @@ else:  # a type checker that sees `__getattr__` accepts misspelled names
 
 
 def __dir__() -> list[str]:
+    """List the public names for `dir()` and tab completion, also before they are imported."""
     return [*__all__, *(name for name in globals() if name.startswith("__"))]
 
 
-if "TORCHTITAN_RL_FT_STORAGE_BOARD" in os.environ:  # in every process that a supervisor starts
+# A job's supervisor sets this variable in every process that it starts. Those processes write their
+# output to log files, and must not crash on a `print` while the storage fails.
+if "TORCHTITAN_RL_FT_STORAGE_BOARD" in os.environ:
     from torchtitan_rl_ft.storage import output
 
     output.protect()
 
-# We parse users' code, cells and responses. Python 3.12 would warn of each "\sqrt", naming no file.
+# This package parses users' code, data cells and responses as Python. Without this filter, Python
+# 3.12 would print a warning that names no file for each invalid escape in them, such as "\sqrt".
 warnings.filterwarnings("ignore", ".*invalid escape sequence", SyntaxWarning, "<unknown>")

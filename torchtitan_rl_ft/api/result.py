@@ -1,4 +1,4 @@
-"""What `run` returns, and how it is read from the run folder."""
+"""Defines `RunResult`, which `run` returns, and fills it from the run folder after the job ends."""
 
 from __future__ import annotations
 
@@ -24,18 +24,18 @@ from torchtitan_rl_ft.reports.report import summary_of
 
 @dataclass(frozen=True, kw_only=True)
 class RunResult:
-    """How a job ended, and what its run has produced.
+    """The result of `run`: how the job ended, and the metrics and models that its run has produced.
 
-    A resumed run consists of several jobs. `outcome`, `exit_code`, `cause` and `ettr` describe this
-    job, and the other fields the whole run. If the job ended during its start checks, the fields
-    from `steps` on are empty.
+    A run is everything in one run folder, so a resumed run consists of several jobs. `outcome`,
+    `exit_code`, `cause` and `ettr` describe only this job. The other fields describe the whole run.
+    If the job ended during its start checks, the fields from `steps` on are empty.
 
     Attributes:
         outcome: `"completed"` if all steps are trained or the data ran out. `"preempted"` if the
             job exited early to be started again, for example at SIGTERM or a time limit.
             `"interrupted"` if a signal or `torchtitan stop` stopped it. Otherwise `"failed"`.
-        exit_code: The exit code of `torchtitan run`. It is 128 + N if signal N killed the
-            supervisor.
+        exit_code: The exit code of `torchtitan run`. It is 128 + N if signal N killed that
+            command.
         cause: Why the job ended, in words.
         run_folder: The absolute path of `job.dump_folder`. `None` if the job ended before it had
             read its configuration.
@@ -44,15 +44,17 @@ class RunResult:
             `"step"`, `"reward/mean"` and `"loss"`. A step that a resume trained again appears once.
         evaluations: One dict for each evaluation, in order, with `"step"`, `"reward"`,
             `"accuracy"`, `"prompts"`, `"unjudged"`, `"k"` and `"pass_at_k"`. If a resume has
-            changed the reward or the prompts, only the newest series is listed. Named sets are in
-            `report["eval_sets"]`.
+            changed the reward or the prompts, only the evaluations since that change are listed.
+            The results of named evaluation sets are in `report["eval_sets"]`.
         faults: One dict for each fault, with `"role"`, `"parts"`, `"cause"`, `"step"`, `"lost_s"`
             and `"recovered"`, among others.
-        ettr: The strict effective training time ratio, from 0 to 1, including the start-up. `None`
-            if this job trained no step. `report["ettr"]` has the details.
+        ettr: The strict effective training time ratio: the share of the trainers' and engines'
+            time, including the start-up, that went into the final weights. It is from 0 to 1, or
+            `None` if this job trained no step. `report["ettr"]` has the details.
         export_path: The folder of the final model, in Hugging Face format. `None` unless the run
             has completed and the export holds the weights of its last step.
-        adapter_path: The same for the adapter of a LoRA run, in PEFT's format.
+        adapter_path: The folder of a LoRA run's final adapter, in PEFT's format. `None` for other
+            runs, and under the same conditions as `export_path`.
         best_export_path: With `export.best`, the folder of the best evaluated model so far.
         report: Everything that `torchtitan report --json` prints.
 
@@ -94,7 +96,10 @@ _OUTCOMES: dict[int, Literal["completed", "preempted", "interrupted"]] = {
 
 
 def result_of(state: JobState) -> RunResult:
-    """The result of a job that has ended."""
+    """Build the result of `run` from what the job's process reported, and from its run folder.
+
+    If the folder cannot be read, the caller gets a warning, and the result has only the outcome.
+    """
     result = RunResult(
         outcome=_OUTCOMES.get(state["exit_code"], "failed"),
         exit_code=state["exit_code"],
@@ -106,15 +111,19 @@ def result_of(state: JobState) -> RunResult:
     try:
         result = _with_run(result, Resolved.read(state["run_folder"], only_to_look=True))
     except (OSError, ConfigError) as e:
+        # Failing storage may be why the job has ended, and the caller still needs that outcome.
         warnings.warn(f"the result has no metrics: cannot read the run: {e}", stacklevel=3)
+    # If the run was already complete, this job never started, and the ETTR is an earlier job's.
     return result if state.get("started") else replace(result, ettr=None)
 
 
 def _with_run(result: RunResult, job: Resolved) -> RunResult:
+    """Return a copy of `result` with the metrics, evaluations, faults and exports of the run."""
     folder = job.run_folder
     follower = follower_of(job, DETAIL_S)
     summary = summary_of(job, f"{result.cause} (exit code {result.exit_code})", follower)
     report = json.loads(text_of(summary.to_json()))
+    # Evaluations are keyed by the name of their set. The empty name stands for all sets together.
     evaluations = evaluations_of(follower.model.segments)[""]
     journal = StoredRun(folder.journal)
     final_steps = [summary.steps] if result.ok and summary.steps else []
@@ -134,8 +143,11 @@ def _with_run(result: RunResult, job: Resolved) -> RunResult:
 
 
 def _export_of(path: Path, steps: list[int], journal: StoredRun) -> Path | None:
-    """`path`, if it holds this run's weights of one of `steps`. The step alone does not prove it:
-    a resume may have trained that step again."""
+    """Return `path` if the export there holds this run's weights of one of `steps`, or else None.
+
+    The step number alone does not prove that, because a resume may have trained the step again. So
+    the export's history id (its `"token"`) must also match the journal's.
+    """
     record = read_record(path) or {}
     step = record.get("step", -1)
     if step not in steps:

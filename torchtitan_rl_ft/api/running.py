@@ -1,4 +1,4 @@
-"""The function `torchtitan_rl_ft.run`."""
+"""Defines `torchtitan_rl_ft.run`, with which a script runs a job and gets its result."""
 
 from __future__ import annotations
 
@@ -20,8 +20,9 @@ def run(
     variables. You can call this from a script, a notebook or any thread, as often as you like, and
     without a `__main__` guard. Progress goes to `sys.stdout`, and warnings to `sys.stderr`.
 
-    Your functions see the variables of the script, and of your modules, with the values that they
-    have at this call. The script's logging level applies to them too.
+    Your rewards and other functions run in the job's processes. They see the variables of your
+    script and your modules with the values that those have at this call. The script's logging level
+    applies to them too.
 
     With `recovery.auto_continue_train`, the same call resumes a run that has stopped. Give each new
     run its own `job.dump_folder`.
@@ -42,8 +43,8 @@ def run(
     Raises:
         ConfigError: The configuration, the data, the model, the run folder, or one of your
             functions or settings cannot be used. `torchtitan run` exits with 2 in these cases.
-            It is also raised if a broken GPU, the hub or the cluster prevents the start. Its
-            `exit_code` is then 1.
+            The error is also raised if a broken GPU, an unreachable Hugging Face Hub or the cluster
+            prevents the start. Its `exit_code` is then 1, because a later try may work.
         KeyboardInterrupt: You pressed Ctrl-C or interrupted the notebook. The job has stopped.
 
     Example:

@@ -1,4 +1,4 @@
-"""The functions `torchtitan_rl_ft.preview` and `evaluate`, which try a job without training."""
+"""Defines `torchtitan_rl_ft.preview` and `evaluate`, which try a job without training it."""
 
 from __future__ import annotations
 
@@ -21,18 +21,19 @@ def preview(
 ) -> dict[str, Any]:
     """Show a job's data as the model sees it, and try its reward, as `torchtitan preview` does.
 
-    It prints what the command prints, and starts no engine. Your objects and settings reach the
-    reward as they do in `run`.
+    Use it to check a job before you train. It prints what the command prints, and generates
+    nothing, so it starts no engine. Your script's data, functions and variables are used as in
+    `run`.
 
     Args:
-        config_file: As for `run`.
-        overrides: As for `run`.
-        response: A text to score against the first row. With an environment, pass a list with each
-            reply of an episode. Their tool calls really run.
+        config_file: The job's TOML file, or `None`, as for `run`.
+        overrides: Values that replace the file's, as for `run`.
+        response: A text to score as the model's answer to the first row. With an environment, pass
+            a list with each reply of an episode. The tool calls in those replies really run.
 
     Returns:
-        What `torchtitan preview --json` prints, such as `"prompt"`, `"rows"` and, with a response,
-        `"reward"` and `"rewards"`.
+        The dict that `torchtitan preview --json` prints. It has keys such as `"prompt"` and
+        `"rows"`, and with a response also `"reward"` and `"rewards"`.
 
     Raises:
         ConfigError: The configuration, the data or one of your functions cannot be used.
@@ -72,26 +73,27 @@ def evaluate(
 ) -> dict[str, Any]:
     """Score a model on a job's prompts without training, as `torchtitan eval` does.
 
-    Given a job, it scores the initial model on training prompts, with your objects and settings.
-    Given a run folder, it scores the newest checkpoint on the held-out prompts, with the objects
-    and settings that the run has kept. It prints what the command prints.
+    Given a job, it scores the initial model on training prompts, with your script's data, functions
+    and variables. Given a run folder, it scores the newest checkpoint on the held-out prompts, with
+    the data, functions and variables that the run has kept. It prints what the command prints.
 
     Args:
-        config_file: As for `run`, or a run folder.
-        overrides: As for `run`. With a run folder, they cannot hold functions of the script.
-        model: The model to score instead: a folder, a hub name, or the folder of a LoRA adapter.
+        config_file: The job's TOML file or `None`, as for `run`, or else a run folder.
+        overrides: Values that replace the job's, as for `run`. With a run folder, they cannot hold
+            functions of the script.
+        model: Another model to score: a folder, a hub name, or the folder of a LoRA adapter.
         step: The step of the run's checkpoint to score. 0 is the initial model.
-        split: Which prompts to use.
+        split: Whether to use the training prompts or the held-out ones.
         prompts: The most prompts to use of each set. The default is `rl.eval_prompts`.
-        samples: The responses to each prompt, where 1 is greedy. The default is
+        samples: The number of responses to each prompt. With 1, decoding is greedy. The default is
             `rl.samples_per_prompt`.
-        pass_reward: The lowest reward that counts as a pass. By default the reward's accuracy
-            decides, or else 1.
+        pass_reward: The lowest reward that counts as a pass. By default, the accuracy that the
+            reward reports decides. If it reports none, a reward of 1 passes.
         out: A new folder in which to keep the responses and logs.
 
     Returns:
-        What `torchtitan eval --json` prints, such as `"reward/mean"`, `"pass@1"`, `"no_signal"`,
-        `"failed_samples"` and `"verdict"`.
+        The dict that `torchtitan eval --json` prints, with keys such as `"reward/mean"`,
+        `"pass@1"`, `"no_signal"`, `"failed_samples"` and `"verdict"`.
 
     Raises:
         ConfigError: The configuration, the data, the model or one of your functions cannot be used.
@@ -130,14 +132,17 @@ def evaluate(
 
 
 def _check_count(name: str, count: object, least: int) -> None:
+    """Raise `ConfigError` unless the argument `name` is None or an integer of at least `least`."""
     if count is None:
         return
+    # The command receives the value as text, so the text is what must be a valid integer.
     text = str(count)
     if not text.isdecimal() or int(text) < least:
         raise ConfigError(f"{name} must be an integer of at least {least}, got {count!r}")
 
 
 def _found(state: JobState) -> dict[str, Any]:
+    """Return the JSON result of a finished command, or raise `RuntimeError` if it gave none."""
     if "found" not in state:
         cause = "\n    ".join([state["cause"], *state.get("detail", [])])
         raise RuntimeError(f"the command ended with exit code {state['exit_code']}: {cause}")

@@ -1,4 +1,4 @@
-"""Configuration errors: one line per problem."""
+"""Defines `ConfigError`, with which a job refuses to start, and helpers to word its messages."""
 
 from __future__ import annotations
 
@@ -8,10 +8,11 @@ from collections.abc import Iterable, Sequence
 from torchtitan_rl_ft.exit_codes import ExitCode, Transient
 
 MOST_LISTED = 8
+"""`listed` shortens a list that has more items than this."""
 
 
 class ConfigError(Exception):
-    """A job cannot start, usually because its configuration or input is wrong.
+    """The error for a job that cannot start, usually because its configuration or input is wrong.
 
     Attributes:
         problems: One message for each problem, which says what is wrong, where, and how to fix it.
@@ -37,25 +38,30 @@ class ConfigError(Exception):
 
     @property
     def exit_code(self) -> int:
+        # A later start can only work if every problem is one that may pass by itself.
         if self.problems and all(isinstance(each, Transient) for each in self.problems):
             return ExitCode.FAILED
         return ExitCode.CONFIG
 
 
 def near_miss(word: str, known: Iterable[str]) -> str:
-    """`; did you mean 'x'?` for the closest known word, empty when none is close."""
+    """Suggest the known word that is closest to a misspelled one, ignoring case.
+
+    Returns:
+        The text `; did you mean 'x'?` for the end of an error, or "" if no known word is close.
+    """
     by_case = {each.lower(): each for each in known}
     found = difflib.get_close_matches(word.lower(), by_case, n=1, cutoff=0.6)
     return f"; did you mean '{by_case[found[0]]}'?" if found else ""
 
 
 def counted(count: int, noun: str) -> str:
-    """`1 step`, or `2 steps`."""
+    """Format a count with its noun in the singular or the plural: `1 step`, or `2 steps`."""
     return f"{count} {noun}" if count == 1 else f"{count} {noun}s"
 
 
 def listed(items: Sequence[str], conjunction: str = "and") -> str:
-    """`a, b and c`, cut short if there are many."""
+    """Join items as in a sentence: `a, b and c`. A long list ends with a count, as in `5 more`."""
     if len(items) > MOST_LISTED:
         items = [*items[: MOST_LISTED - 1], f"{len(items) - MOST_LISTED + 1} more"]
     if len(items) < 2:

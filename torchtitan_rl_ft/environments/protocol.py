@@ -1,4 +1,8 @@
-"""The protocol of an environment. Environments see chat messages, never tokens."""
+"""Defines the interface that a user's environment implements, for episodes of several turns.
+
+An environment sees chat messages, and never tokens. The job hosts it in a worker process
+(`hosting.py`), and converts between its messages and the model's tokens.
+"""
 
 from __future__ import annotations
 
@@ -8,10 +12,12 @@ from typing import Any, Protocol
 Message = dict[str, Any]
 """A chat message: a dict with `"role"` and `"content"`.
 
-If the model thinks, its reply also has `"reasoning_content"`, and its unparsed text in `"text"`.
-If it calls tools, the reply has `"tool_calls"`. A call's `"id"` is unique, and stays the same if a
-recovery repeats the call. Do not run a call that has an `"error"`: answer it with that text. Give
-an observation that reports an error `"error": True`.
+If the model thinks, its reply also has the thinking in `"reasoning_content"`, and the whole
+unparsed reply in `"text"`. If the model calls tools, its reply has `"tool_calls"`. A call's `"id"`
+is unique, and stays the same if the job repeats the call after a fault.
+
+A call that the model has written wrongly has an `"error"`. Do not run such a call, but answer it
+with that text. When one of your observations reports an error, add `"error": True` to it.
 
 Example:
     ```python
@@ -35,7 +41,8 @@ class Environment(Protocol):
 
     These members are optional:
 
-    * `get_reward()` returns a last reward or `None`, when the episode is done or at a limit.
+    * `get_reward()` returns a final reward or `None`. The job calls it when the episode is done or
+      has reached a limit.
     * `close()` ends an episode. The job may then reset the instance for another one.
     * `state_dict()` and `load_state_dict(state)` save and restore an episode, for
       `environment.recovery = "resume"`.
@@ -94,12 +101,13 @@ class Environment(Protocol):
 class Busy(Exception):
     """Raise this in `Environment.reset` to wait for a resource that other episodes hold.
 
-    The job calls `reset` again later. The wait fails once no episode has advanced for
+    The job calls `reset` again later. It gives up once no episode has advanced for
     `environment.timeout_s`.
     """
 
 
 unsent_warnings: deque[str] = deque(maxlen=16)
+"""The newest texts passed to `warn`. The environment's worker sends them with its next answer."""
 
 
 def warn(text: str) -> None:

@@ -1,4 +1,7 @@
-"""The interfaces of a user's loss and advantages. Importing them does not import torch."""
+"""Defines the interfaces of a user's own loss function and advantage function.
+
+Importing this module does not import torch, so that any script can use these types.
+"""
 
 from __future__ import annotations
 
@@ -11,6 +14,11 @@ if TYPE_CHECKING:
 
 
 class _FourTensors(NamedTuple):
+    """Holds the fields of `TokenInputs` that belong to the tuple.
+
+    Programs of earlier releases may unpack it into four values, so it cannot get a fifth field.
+    """
+
     logprob: torch.Tensor
     advantage: torch.Tensor
     ratio: torch.Tensor
@@ -32,7 +40,7 @@ class TokenInputs(_FourTensors):
         clipped_ratio: `r`, clipped to the range from 1 - `rl.clip_ratio_low` to
             1 + `rl.clip_ratio_high`.
         engine_logprob: The token's log-probability when the engine sampled it, without a gradient.
-            It is optional in the constructor. As a named tuple, this class has only the other four.
+            It is optional in the constructor. Unpacking the tuple gives only the other four fields.
     """
 
     engine_logprob: torch.Tensor
@@ -50,15 +58,16 @@ class TokenInputs(_FourTensors):
         return self
 
     def _replace(self, **changes: Any) -> Self:
+        """Return a changed copy. Unlike the inherited method, this one keeps `engine_logprob`."""
         return type(self)(**{**self._asdict(), **vars(self), **changes})
 
 
 class LossFunction(Protocol):
     """A function that computes the policy loss of each token. `rl.loss_function` names it.
 
-    The trainer applies `rl.trust_region`, corrects for the engine's probabilities, adds the KL and
-    entropy terms, masks the untrained tokens and averages. Options, as in `file.py:name?beta=0.1`,
-    become keyword arguments.
+    The trainer does the rest: it applies `rl.trust_region`, corrects for the engine's
+    probabilities, adds the KL and entropy terms, masks the untrained tokens, and averages. Options
+    after the function's name, as in `file.py:name?beta=0.1`, become keyword arguments.
 
     Example:
         ```python
@@ -71,7 +80,7 @@ class LossFunction(Protocol):
     """
 
     def __call__(self, tokens: TokenInputs, /) -> torch.Tensor:
-        """Compute the losses. A token's loss must not depend on other tokens.
+        """Compute the loss of each token. One token's loss must not depend on other tokens.
 
         Args:
             tokens: An arbitrary part of the batch, which may include padding.
@@ -87,9 +96,10 @@ class AdvantageFunction(Protocol):
     """A function that turns the rewards of one prompt's samples into their advantages.
     `rl.advantage_function` names it.
 
-    Add a parameter `lengths` to get an array with each sample's number of sampled tokens, or
-    `truncated` for whether it was cut off. Options, as in `file.py:name?scale=2`, become keyword
-    arguments. An exception ends the job with exit code 2.
+    Add a parameter `lengths` to get an array with each sample's number of sampled tokens. Add a
+    parameter `truncated` to get one that says whether each sample was cut off. Options after the
+    function's name, as in `file.py:name?scale=2`, become keyword arguments. If the function raises,
+    the job ends with exit code 2.
 
     Example:
         ```python
@@ -105,7 +115,7 @@ class AdvantageFunction(Protocol):
         """Compute the advantages of one prompt group.
 
         Args:
-            rewards: The rewards of the judged samples, as float64. Unjudged samples are left out.
+            rewards: The rewards of the group's samples, as float64. Unscored samples are left out.
 
         Returns:
             One finite number for each reward.

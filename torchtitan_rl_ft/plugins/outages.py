@@ -1,19 +1,27 @@
-"""Decides whose fault a failed call of a reward or an environment is, and waits for services.
+"""Decides whose fault a failed call of a reward or an environment is, and waits out outages.
 
-The evidence is what the call met on the network (`network.py`), and whether other calls get
-through to the same service.
+Users' code often depends on a service, such as a sandbox or a judge. If the model's response has
+caused a failure, the sample should be penalized. If the service has caused it, a penalty would be a
+wrong reward. The exception alone does not tell these apart, so this module uses two facts: what the
+call met on the network (`network.py`), and whether other calls *get through* to the same service,
+which means that they use it and succeed.
 
-    the call has used no network ---------------------------------> the model's fault
-    it fails again, and others get through in between
-        the service has failed, or has not answered --------------> unscored
-        the error is the code's own, such as an `assert` ---------> the model's fault
+    the failed call used no network ------------------------------> the model's fault
+    it fails again, although other calls get through in between
+        the service has failed, or has not answered --------------> the sample is unscored
+        the service has answered, and the user's code raised -----> the model's fault
     no call gets through -----------------------------------------> an outage: wait, and retry
 
-A batch's last calls have no others beside them. For a reward, the job then repeats a call that has
-worked, as a *control*. An environment's calls may have side effects, so it has no controls: the
-last methods of `Call` decide there.
+At the end of a batch, no other calls are left to compare with. For a reward, the job then tests the
+service with a *control*: it repeats a call that has worked, and discards the score. An environment
+has no controls, because its calls may have side effects. Without a control, the last methods of
+`Call` decide from earlier evidence and from time limits.
 
-A waiting sample keeps its group's place, so no further prompt is drawn.
+A sample that waits keeps its prompt group open, so an outage consumes no further prompts.
+
+Start reading at `Call.failed`. Its main callers are `rewards/culprits.py` for rewards, and
+`rollout/environment_episode.py` for environments. They create a `Call` for each call of the user's
+code, and all of a job's calls share their evidence through `Outages`.
 """
 
 from __future__ import annotations
@@ -33,76 +41,95 @@ from torchtitan_rl_ft.liveness import clock
 from torchtitan_rl_ft.plugins.network import Contact
 
 FIRST_WARNING_S = 5.0
+"""The user gets the first warning when calls have waited this long for a service."""
 
 FAULT_S = 15.0
-"""A wait of this length is reported as a fault of the job."""
+"""When calls have waited this long for a service, the outage is reported as a fault of the job."""
 
 FIRST_PAUSE_S, LONGEST_PAUSE_S = 0.2, 5.0
+"""The delay before a retry starts at the first value, and grows up to the second."""
 
 FIRST_POLL_S, LONGEST_POLL_S = 0.02, 1.0
+"""A waiting call looks for new evidence at intervals that grow between these two values."""
 
 NETWORK_TRIES = 2
-"""A call with a service may have met a short outage, so it gets at least this many tries."""
+"""A call that uses a service gets at least this many tries, as one may meet a short outage."""
 
 RATE_LIMIT_S = 90.0
-"""Rate limits count per minute. For this long, HTTP 429 says nothing about a sample."""
+"""HTTP 429 does not count against a sample for this long, because rate limits apply per minute."""
 
 FEW = 1 / 8
-"""Of a batch. At its end, this many calls may be left unscored without any evidence."""
+"""Up to this share of a batch counts as "a few" calls. If only a few calls still fail at the end of
+a batch, their samples may be left unscored without evidence, so that the step can go on."""
 
 BLIP_S = 10.0
+"""If no evidence can come, calls wait this long for a brief error of a service to pass."""
 
 RESTART_S = 300.0
+"""If no evidence can come, calls wait this long for a service that may be restarting."""
 
 DOUBT_S = 90.0
-"""The same for an error that does not say that a service has failed."""
+"""If no evidence can come, calls wait this long after an error that may or may not be a
+service's."""
 
 KEPT_SERVICES = 256
-"""Each episode may have a sandbox with its own address."""
+"""An operation remembers at most this many addresses, since each episode may use a new sandbox."""
 
 _OWN_SANDBOX = ""
-"""Stands for all addresses that only one prompt has used, which no other call could test."""
+"""This key of `_Operation.services` pools the evidence of all addresses that only one prompt has
+used. No other prompt can test such an address, so they count as one service."""
 
 _TURNS_AWAY = (401, 402, 429, 503, 529)
+"""With these HTTP statuses, a service rejects requests whatever their content."""
 
 _NEVER = -math.inf
+"""This is the time of an event that has not happened. It is earlier than any real time."""
 
 
 class ServiceDown(Exception):
-    """An outage has lasted longer than environment.outage_timeout_s."""
+    """A service has been unavailable for longer than `environment.outage_timeout_s`."""
 
 
 class Verdict(enum.Enum):
+    """Tells the caller of `Call.failed` what to do after a failed try."""
+
     RETRY = enum.auto()
+    """Try the call again now. Any waiting has already happened."""
 
     MODEL = enum.auto()
-    """The sample has caused the failure."""
+    """Stop trying, and treat the failure as caused by the model's response."""
 
     UNSCORED = enum.auto()
-    """The service has failed for this sample, or nothing shows that it has not."""
+    """Stop trying, and leave the sample without a reward, because a service may be at fault."""
 
 
 @dataclass(frozen=True)
 class Result:
-    """How one try of a call has ended."""
+    """Describes how one try of a call has ended."""
 
     contact: Contact = field(default_factory=Contact)
+    """The services that the try has used, and how they have answered."""
 
     error: str = ""
-    """Empty after a success."""
+    """The error message, or an empty string if the try has succeeded."""
 
     by_service: bool = False
-    """The error is known to be a service's, so it is never the model's."""
+    """True if a service is known to have caused the error. The model is then never blamed."""
 
     hung: bool = False
-    """The job has ended the try at its time limit."""
+    """True if the job has ended the try because it reached its time limit."""
 
     is_inferred: bool = False
-    """The try has used no network, and has the contact of a failure that explains it."""
+    """True if the try itself used no network, and `Call._explain` has copied `contact` from another
+    failure that accounts for this one."""
 
     @property
     def kind(self) -> str:
-        """The exception's class and line, without its message, which may quote the sample."""
+        """Return the exception's class and source line, by which two errors count as the same.
+
+        The message is left out, because it may quote the sample. An error that names no class is
+        identified by its first two words.
+        """
         if exception := re.search(r"\b[A-Z]\w*(?=: )", self.error):
             kind = exception[0]
         else:
@@ -113,55 +140,79 @@ class Result:
 
 
 Control = Callable[[], Awaitable[Result]]
-"""Repeats a call that has succeeded."""
+"""A control repeats a call that has succeeded before, to test whether its service still works."""
 
 
 @dataclass
 class _Service:
+    """Holds the evidence that the service at one address works."""
+
     worked_s: float
-    """When the newest try began that has got through."""
+    """The start time of the newest try that got through. The start counts, and not the end, because
+    a slow answer may have been computed before an outage began."""
 
     control: Control | None
+    """Repeats the last call that got through. It is None if that call cannot serve as a test."""
 
     owner: Hashable = None
-    """The prompt that has used it, as long as there is only one."""
+    """The only prompt that has used this address, or None once several prompts have."""
 
     answered_s: float = _NEVER
-    """When a try last ended that has got through."""
+    """The time at which a try that got through last ended."""
 
     repeated_s: float = _NEVER
+    """The start time of the newest try that got through while an episode repeated an earlier turn.
+    That is weaker evidence than `worked_s`, because the service may still fail on new turns."""
 
 
 @dataclass
 class _Operation:
-    """The calls that are evidence for each other: those of a reward, a tool, or `reset`. One route
-    of a server may be down while another works."""
+    """Holds the shared state of all calls of one reward, tool or method of an environment.
+
+    Only calls of the same operation are evidence for each other, because one route of a server may
+    be down while another works.
+    """
 
     services: dict[str, _Service] = field(default_factory=dict)
+    """The evidence for each address (host:port). The most recently used address comes last."""
 
     failing: dict[Call, None] = field(default_factory=dict)
+    """The calls that have failed with a service and have no final verdict yet, oldest first."""
 
     retry_queue: dict[Call, None] = field(default_factory=dict)
+    """The failing calls that want to try again. In an outage, only the first of them may do so."""
 
     next_retry_s: float = _NEVER
+    """The earliest time at which the first call in `retry_queue` may try again."""
 
     model_errors: set[str] = field(default_factory=set)
+    """The kinds of error (`Result.kind`) for which the model has been blamed before."""
 
     has_worked: bool = False
+    """True once any call has succeeded, whether or not it used a service."""
 
     worked_s: float = _NEVER
+    """The start time of the newest try that got through to any service."""
 
     worked_prompt: Hashable = None
+    """The prompt of the newest try that got through to any service."""
 
     recovered_s: float = _NEVER
+    """The last time at which a call in `failing` succeeded on a retry."""
 
     control_failed_s: float = _NEVER
+    """The last time at which a control failed, which shows that its service was down."""
 
     seems_broken: bool = False
+    """True once a call was given up for an error that no service is known to have caused. Until a
+    call works, later errors of that sort are taken for a bug, and are not waited for."""
 
     given_up_prompt: Hashable = None
+    """The last prompt with a sample left unscored for lack of evidence. Any success resets it."""
 
     new_failures: Counter[Hashable] = field(default_factory=Counter)
+    """For each prompt, the number of calls that began after the last call got through, and that a
+    service has failed. Controls do not reset these counts."""
 
     def add_success(
         self,
@@ -171,11 +222,22 @@ class _Operation:
         control: Control | None = None,
         repeated_s: float = _NEVER,
     ) -> None:
-        """The try has begun at `began_s`, or at `replayed_s` if it repeats an earlier turn."""
+        """Record a successful try as evidence that the services in `contact` work.
+
+        Args:
+            contact: What the try has met on the network.
+            prompt: Identifies the try's prompt.
+            began_s: The start time of the try, unless it repeats an earlier turn of an episode.
+            control: Repeats this call, if that is safe.
+            repeated_s: The start time of the try, if it repeats an earlier turn of an episode.
+        """
         self.has_worked = True
         self.given_up_prompt = None
         if contact.failed or contact.denied:
+            # The service has failed, and the try succeeded only because the code caught the error.
             return
+        # Shared traffic may belong to another call that was running, so it does not prove that this
+        # try got through. The control is still kept, because it may run alone.
         worked_s = _NEVER if contact.shared else began_s
 
         def record(address: str) -> _Service:
@@ -196,6 +258,11 @@ class _Operation:
             del self.services[next(iter(self.services))]
 
     def evidence(self, contact: Contact, prompt: Hashable) -> list[_Service]:
+        """Return the evidence for each address that a failed try of `prompt` has used.
+
+        An address that no other prompt has used may be a sandbox of this prompt alone. The pooled
+        evidence of all such sandboxes then stands in for it, if that evidence is newer.
+        """
         unknown = _Service(_NEVER, None, prompt)
         sandboxes = self.services.get(_OWN_SANDBOX, unknown)
         found = []
@@ -208,12 +275,24 @@ class _Operation:
         return found
 
     def _fails_only_for(self, address: str, prompt: Hashable) -> bool:
+        """Return whether all failing calls that have used `address` belong to `prompt`."""
         users = (call for call in self.failing if address in call._failure.contact.services)
         return all(call._prompt == prompt for call in users)
 
 
 class Outages:
-    """A job has one for its environment, and one for its rewards."""
+    """Holds the evidence that calls share about services, and tells the user about outages.
+
+    A job has one instance for its environment, and one for its rewards.
+
+    Args:
+        limit_s: How long an outage may last before the waiting calls raise `ServiceDown`.
+        batch_samples: The number of samples in a batch.
+        warn: Shows a warning to the user.
+        report: Records an outage as a fault of the job. It gets the name of the waiting code, a
+            sentence for the user, and a duration. The duration is None when the outage begins, and
+            the outage's length in seconds when it ends.
+    """
 
     def __init__(
         self,
@@ -227,25 +306,28 @@ class Outages:
         self.few = max(1, int(FEW * batch_samples))
         self.warn_once = functools.cache(warn)
         self.callers: set[object] = set()
-        """All that may still make a call, and so bring evidence. Includes those that wait."""
+        """The episodes and scoring tasks that may still make a call, and so bring new evidence.
+        This includes those that are waiting for a service."""
         self._warn = warn
         self._report = report
         self._operations: defaultdict[str, _Operation] = defaultdict(_Operation)
         self._reported: dict[str, tuple[_Operation, float]] = {}
+        """The operation and start time of each reported outage, by the name of the waiting code."""
         self._warned_s = _NEVER
 
     @property
     def waits(self) -> int:
-        """The number of calls that wait for a service."""
+        """The number of calls that have failed with a service, and have no final verdict yet."""
         return sum(len(operation.failing) for operation in self._operations.values())
 
     @property
     def running(self) -> int:
-        """The number of callers that do not wait."""
+        """The number of callers that are not waiting for a service, and so can bring evidence."""
         return max(0, len(self.callers) - self.waits)
 
     @contextlib.contextmanager
     def expecting(self) -> Generator[None]:
+        """Count the enclosed block as a caller, so that failing calls wait for its evidence."""
         caller = object()
         self.callers.add(caller)
         try:
@@ -254,6 +336,10 @@ class Outages:
             self.callers.remove(caller)
 
     def _announce_wait(self, name: str, operation: _Operation, waited_s: float, error: str) -> None:
+        """Tell the user that the code called `name` is still waiting for its service.
+
+        A wait of `FAULT_S` is reported once as a fault. Warnings come at growing intervals.
+        """
         text = (
             f"has been unavailable for {waited_s:.0f} s; samples wait for up to "
             f"{self.limit_s:g} s. The last error: {error}"
@@ -267,6 +353,7 @@ class Outages:
             self._warn(f"{name} {text}")
 
     def _announce_end(self, name: str, operation: _Operation) -> None:
+        """Report that an outage has ended, if its start was reported for this operation."""
         if name not in self._reported:
             return
         reported_operation, began_s = self._reported[name]
@@ -277,10 +364,19 @@ class Outages:
 
 
 class Call:
-    """One call of the user's code, over all its tries.
+    """Follows one call of the user's code over all its tries, and decides about each failure.
 
-    Create it when the first try begins, and call `begin` for each later one. Tell it how each try
-    has ended, with `succeeded` or `failed`. Call `close` if you stop trying for another reason.
+    The caller runs the user's code itself. It creates a `Call` when the first try begins, and calls
+    `begin` before each later try. It reports the end of each try with `succeeded` or `failed`. If
+    it stops trying for any other reason, it must call `close`.
+
+    Args:
+        outages: The evidence that this call shares with the others.
+        name: Names the user's code in messages, usually by its configuration key.
+        prompt: Identifies the prompt, so that a bad prompt can be told from an outage.
+        operation: Names the set of calls that are evidence for each other. The default is `name`.
+        began_s: The start time of the first try, if it began before this object was created.
+        part_of: The failure of an earlier call that had this sample among several others.
     """
 
     def __init__(
@@ -300,15 +396,23 @@ class Call:
         self._delays = doubling(FIRST_PAUSE_S, LONGEST_PAUSE_S)
 
         self._began_s = clock.now() if began_s is None else began_s
+        """The start time of the first try."""
         self._tried_s = self._began_s
+        """The start time of the latest try."""
         self._failure = Result()
+        """The result of the latest try that failed."""
         self._failed_s = _NEVER
+        """The time at which the latest failed try ended."""
         self._first_failed_s = _NEVER
+        """The time of the failure with which this call joined its operation's failing calls."""
         self._counted = 0
+        """The number of failures that count against the sample, because no outage explains them."""
         self._counted_s = _NEVER
+        """The last time at which a failure was counted against the sample."""
         self.has_worked = False
+        """True once a try has succeeded. An episode that recovers may still repeat the call."""
         self.saw_service_up = False
-        """Whether another call has got through after a failure of this one."""
+        """True once another call has got through to the same services after this call failed."""
 
     @property
     def others_worked(self) -> bool:
@@ -316,11 +420,21 @@ class Call:
         return self._up_s() > self._began_s
 
     def begin(self) -> None:
+        """Record that another try begins now."""
         self._tried_s = clock.now()
 
     def succeeded(self, contact: Contact, control: Control | None = None) -> None:
+        """Record that the current try has succeeded, which is evidence for the calls that wait.
+
+        Args:
+            contact: What the try has met on the network.
+            control: Repeats this call, so that the job can test the service later. Leave it out if
+                the call may have side effects.
+        """
         operation = self._operation
         if self.has_worked and self not in operation.failing:
+            # A recovering episode has repeated an earlier turn. That does not show that the service
+            # would answer the later turn on which the episode failed.
             operation.add_success(contact, self._prompt, repeated_s=self._tried_s)
             return
         operation.add_success(contact, self._prompt, self._tried_s, control)
@@ -336,19 +450,27 @@ class Call:
         self.close()
 
     def is_usual(self, failure: Result) -> bool:
-        """Whether samples have caused such a failure before."""
+        """Return whether the model has been blamed for this kind of error before."""
         return failure.kind in self._operation.model_errors
 
     async def failed(
         self, failure: Result, tries: int, *, harmful: bool = False, certain: bool = False
     ) -> Verdict:
-        """Decide about a failed try, which may mean waiting. RETRY comes when the next try is due.
+        """Record that the current try has failed, and decide what the caller should do next.
+
+        A failure that involves no service counts against the sample at once. Otherwise this method
+        waits until there is evidence about the service, or until the next try is due. In an outage,
+        that can take minutes.
 
         Args:
             failure: How the try has ended.
             tries: How many failures must count against the sample before the verdict is final.
-            harmful: A retry repeats side effects, so only an outage justifies one.
-            certain: No sample can cause this failure, so it is an outage until it ends.
+                Failures during an outage do not count.
+            harmful: True if a retry repeats side effects, so that only an outage justifies one.
+            certain: True if no sample can cause this failure, so that it must be an outage.
+
+        Returns:
+            `RETRY` when the next try is due. `MODEL` and `UNSCORED` are final, and close the call.
 
         Raises:
             ServiceDown: The outage has lasted for the job's limit.
@@ -373,25 +495,36 @@ class Call:
             operation.retry_queue.pop(self, None)
 
     def close(self) -> None:
+        """Stop counting this call as waiting. If it was the last one, report the outage's end."""
         operation = self._operation
         operation.failing.pop(self, None)
         if not operation.failing:
             self._outages._announce_end(self._name, operation)
 
     async def pause(self) -> None:
+        """Sleep before a retry. The delay doubles each time, up to `LONGEST_PAUSE_S`."""
         await asyncio.sleep(next(self._delays))
 
     async def _explain(self, failure: Result) -> Result:
-        """A try without traffic can still fail because of a service. It may have got an error's
-        body from a cache, or have queued behind requests that hang. So it is the service's failure
-        if the service failed this call's last try, or is failing another call in the same way."""
+        """Attribute a failure without network traffic to a service, if another failure explains it.
+
+        Such a try may have got a service's error from a cache, or may have queued behind requests
+        that hang. So the service is at fault if it failed this call's previous try, or if it is
+        failing another call with the same error.
+
+        Returns:
+            A copy of `failure` that is marked as the service's, or else `failure` itself.
+        """
         if failure.hung:
+            # Calls that began together time out together, so let the others report their failures.
             await asyncio.sleep(FIRST_PAUSE_S)
             if self._failure.is_inferred and self._tried_s > self._up_s() > self._first_failed_s:
+                # The service worked again before this try began, so it cannot explain this hang.
                 return failure
 
         candidates = [self._failure]
         for other in (self._part_of, *(call._failure for call in self._operation.failing)):
+            # A hang that was only inferred is no evidence, or local hangs could excuse each other.
             is_inferred_hang = other.hung and other.is_inferred
             if other.error == failure.error and not is_inferred_hang:
                 candidates.append(other)
@@ -401,16 +534,23 @@ class Call:
         return failure
 
     async def _wait(self, tries: int, harmful: bool, certain: bool) -> Verdict:
-        """Wait for evidence, or for a turn to try again."""
+        """Poll the shared evidence until it decides about the failure, or until a retry is due.
+
+        The arguments and the result are those of `failed`. The order of the steps matters: evidence
+        from other calls comes before any guess, and a retry comes last.
+        """
         outages, operation = self._outages, self._operation
         waited_s = 0.0
         while True:
             await asyncio.sleep(_clamp(waited_s / 10, FIRST_POLL_S, LONGEST_POLL_S))
 
+            # 1. If another failing call has succeeded since this try began, the service was down
+            # and is back. This failure then says nothing about the sample.
             if operation.recovered_s > self._tried_s:
                 await self.pause()
                 return Verdict.RETRY
 
+            # 2. If the service works for other calls, this failure is specific to the sample.
             if self._others_get_through() and self._may_count(certain):
                 self.saw_service_up = True
                 outages._announce_end(self._name, operation)
@@ -418,31 +558,46 @@ class Call:
 
             waited_s = self._waited_s()
             to_test = self._service_to_test()
+            # The wait is stuck if no other call can bring evidence. After a long wait that is also
+            # assumed, because the other calls may need the workers that the failing calls hold.
             is_stuck = not outages.running or waited_s >= RESTART_S
 
+            # 3. If neither another call nor a control can bring evidence, use the last resort.
             if is_stuck and to_test is None and not certain:
                 if self._is_known_model_error():
                     return await self._count(tries)
                 if waited_s >= self._patience_s():
                     return self._give_up()
 
+            # A control is of no use while the failure could not count against the sample anyway.
             if not self._may_count(certain):
                 to_test = None
             has_control = to_test is not None
 
+            # 4. Treat the wait as an outage, unless a control that has not failed may yet end it.
             if not has_control or operation.control_failed_s > clock.now() - waited_s:
                 self._note_outage(waited_s, is_stuck or has_control, certain)
 
+            # 5. When this call is first in the queue, test the service with a control or a retry.
             if not self._may_retry(waited_s, is_stuck, has_control, harmful, certain):
                 operation.retry_queue.pop(self, None)
                 continue
             if not self._take_retry_slot(waited_s):
                 continue
             if to_test is not None and await self._passes_control(to_test):
+                # The next pass of this loop finds any evidence that the control has brought.
                 continue
             return Verdict.RETRY
 
     def _note_outage(self, waited_s: float, is_confirmed: bool, certain: bool) -> None:
+        """Tell the user about the ongoing wait, or raise `ServiceDown` at the job's time limit.
+
+        Args:
+            waited_s: How long no call has got through.
+            is_confirmed: True if a control has failed, or if no more evidence can come. Otherwise
+                other calls may still show that the service works.
+            certain: True if no sample can cause this failure.
+        """
         outages, failure = self._outages, self._failure
         if waited_s >= outages.limit_s and (is_confirmed or certain):
             raise self._service_down()
@@ -452,6 +607,12 @@ class Call:
     def _may_retry(
         self, waited_s: float, is_stuck: bool, has_control: bool, harmful: bool, certain: bool
     ) -> bool:
+        """Return whether this call should test the service, instead of waiting for other calls.
+
+        An ordinary call does so if it has a control, if the service has failed, if the wait is
+        stuck, or if the observed traffic may not have been its own. A `harmful` call repeats side
+        effects, so it tries again only when there are signs of an outage.
+        """
         failure = self._failure
         if not harmful:
             return has_control or failure.by_service or is_stuck or failure.contact.indirect
@@ -462,6 +623,10 @@ class Call:
         return is_stuck and (service_keeps_failing or many_calls_fail)
 
     def _take_retry_slot(self, waited_s: float) -> bool:
+        """Join the operation's retry queue, and return whether this call may try again now.
+
+        During an outage, the calls take turns at growing intervals, so that few are repeated.
+        """
         operation = self._operation
         operation.retry_queue.setdefault(self)
         is_first = next(iter(operation.retry_queue)) is self
@@ -472,10 +637,15 @@ class Call:
         return True
 
     async def _count(self, tries: int) -> Verdict:
-        """Count the failure against the sample, and end the call if it is the last of `tries`."""
+        """Count the latest failure against the sample, and give the final verdict after `tries`.
+
+        The sample is then left unscored if a service caused that failure. Otherwise the model is
+        blamed.
+        """
         operation = self._operation
         last_outage_s = max(operation.control_failed_s, operation.recovered_s)
         if self in operation.failing and last_outage_s > self._counted_s:
+            # The service has been down since the last counted failure, so the count starts again.
             self._counted = 0
         self._counted += 1
         self._counted_s = clock.now()
@@ -489,17 +659,21 @@ class Call:
         return Verdict.MODEL
 
     def _may_count(self, certain: bool) -> bool:
-        """Whether the failure can be specific to the sample."""
+        """Return whether the failure may count against the sample, if the service works for others.
+
+        HTTP 429 counts only after `RATE_LIMIT_S` in which no waiting call has recovered. Any other
+        failure counts unless it is `certain` to be an outage.
+        """
         if self._failure.contact.status == 429:
             since_s = max(self._first_failed_s, self._operation.recovered_s)
             return clock.now() - since_s >= RATE_LIMIT_S
         return not certain
 
     def _others_get_through(self) -> bool:
-        """Whether another call has got through to the same services since this one failed.
+        """Return whether another call has got through to the same services since this one failed.
 
-        A request may hang for minutes. So when a service fails a retry, a success since the start
-        of that retry is enough.
+        If a service has failed a retry, it is enough that the other call began after that retry
+        did. The retry may have hung for minutes, during which all other calls have ended.
         """
         if self._has_failed_again() and self._failure.by_service:
             return self._up_s() > self._tried_s
@@ -509,24 +683,31 @@ class Call:
         return self._failed_s > self._first_failed_s
 
     def _evidence(self) -> list[_Service]:
+        """Return the evidence for each service that this call's latest failed try has used."""
         return self._operation.evidence(self._failure.contact, self._prompt)
 
     def _up_s(self) -> float:
-        """The last time at which all services of the failed try are known to have worked."""
+        """Return when the failed try's services were last known to work. The oldest one counts."""
         return min((service.worked_s for service in self._evidence()), default=_NEVER)
 
     def _waited_s(self) -> float:
-        """For how long calls have been failing, and none has got through."""
+        """Return for how long this operation's calls have failed without any getting through."""
         operation = self._operation
         oldest = next(iter(operation.failing), self)
         return clock.now() - max(oldest._first_failed_s, operation.recovered_s, self._up_s())
 
     def _service_to_test(self) -> _Service | None:
+        """Choose the service that a control should test next, or None if controls cannot help.
+
+        Controls help only if every service of the failed try has one. The service with the oldest
+        evidence is tested first.
+        """
         failure, new_failures = self._failure, self._operation.new_failures
         several_prompts_fail = len(new_failures) > 2
         most_calls_fail = new_failures.total() > self._outages.batch_samples / 2
         is_observed = failure.by_service and not failure.is_inferred
         if is_observed and several_prompts_fail and most_calls_fail:
+            # This is an outage even if a control passes, since a gateway may answer from its cache.
             return None
         services = self._evidence()
         if not services or not all(service.control for service in services):
@@ -534,7 +715,11 @@ class Call:
         return min(services, key=lambda service: service.worked_s)
 
     async def _passes_control(self, service: _Service) -> bool:
-        """Repeat the last call that the service has answered."""
+        """Run the service's control, and return False if the result shows that the service is down.
+
+        A control that gets through is recorded as new evidence. One that fails for an unrelated
+        reason shows nothing, and also returns True.
+        """
         assert service.control is not None
         operation, control = self._operation, service.control
         began_s = clock.now()
@@ -542,12 +727,18 @@ class Call:
         if result.error and (result.by_service or result.kind == self._failure.kind):
             operation.control_failed_s = clock.now()
             return False
+        # The control may not have reached the service, if the user's code has a cache or state. So
+        # it is discarded here, and `add_success` stores it again only if it got through.
         service.control = None
         if not result.error:
             operation.add_success(result.contact, prompt=object(), began_s=began_s, control=control)
         return True
 
+    # The remaining decisions are the last resort. They apply when no other call is running and no
+    # control exists, so that more waiting would bring no evidence.
+
     def _is_known_model_error(self) -> bool:
+        """Return whether the evidence so far suffices to count this error against the model."""
         operation, failure = self._operation, self._failure
         if failure.by_service:
             return False
@@ -556,14 +747,19 @@ class Call:
         if not failure.hung:
             if self.is_usual(failure):
                 return True
+            # The episode's earlier turns have worked again since the failure, so the service is up.
             if self._keeps_failing(lambda service: service.repeated_s > self._first_failed_s):
                 return True
+        # Otherwise the model is blamed only if a comparable call got through, and the failure is
+        # rare: it affects only a few calls, or only this prompt.
         later_call_worked = operation.worked_s > self._began_s
         same_prompt_worked = operation.worked_prompt == self._prompt
         is_rare = len(operation.failing) <= self._outages.few or self._only_this_prompt_fails()
         return (later_call_worked or same_prompt_worked) and is_rare
 
     def _keeps_failing(self, has_worked: Callable[[_Service], bool]) -> bool:
+        """Return whether this call has failed repeatedly and never succeeded, although each of its
+        services passes the test `has_worked`."""
         if self.has_worked or not self._has_failed_again():
             return False
         services = self._evidence()
@@ -573,7 +769,11 @@ class Call:
         return all(call._prompt == self._prompt for call in self._operation.failing)
 
     def _patience_s(self) -> float:
-        """After how long the sample is left unscored. Infinite if this is surely an outage."""
+        """Return how long to wait without evidence before the sample is left unscored.
+
+        The first case that applies decides. If none does, this is surely an outage, and the result
+        is infinite: the call then waits until the service returns or the job's limit is reached.
+        """
         outages, operation, failure = self._outages, self._operation, self._failure
         contact = failure.contact
         if contact.services:
@@ -587,9 +787,13 @@ class Call:
         doubt_s = min(DOUBT_S, outages.limit_s)
         restart_s = min(RESTART_S, outages.limit_s)
 
+        # The last few calls of a batch must not hold up the step for long. They wait longer only if
+        # the service rejects all requests or has become unreachable, as during a restart.
         if operation_has_worked and is_batch_end and len(operation.failing) <= outages.few:
             return restart_s if turns_away else blip_s
 
+        # Generated programs that loop in a sandbox end last, and can be up to half of a batch.
+        # Their calls fail repeatedly, although the sandbox has answered others since they began.
         if is_batch_end and len(operation.failing) <= outages.batch_samples / 2:
             fails_alone = self._keeps_failing(lambda service: service.answered_s > self._began_s)
             if fails_alone and failure.hung:
@@ -597,9 +801,13 @@ class Call:
             if fails_alone and not failure.by_service:
                 return doubt_s
 
+        # If the code has never worked and no service has failed, a bug is more likely than an
+        # outage. So the job waits for such an error only once.
         if not failure.by_service and not operation_has_worked:
             return 0.0 if operation.seems_broken else doubt_s
 
+        # If only one prompt fails, that prompt may be the cause, so it is given up after a while.
+        # If the next prompt fails too, with no success in between, it is an outage.
         if self._only_this_prompt_fails() and operation.given_up_prompt in (None, self._prompt):
             if not failure.by_service:
                 return doubt_s
@@ -610,6 +818,7 @@ class Call:
         return math.inf
 
     def _give_up(self) -> Verdict:
+        """Leave the sample unscored for lack of evidence, and note that for `_patience_s`."""
         self._operation.given_up_prompt = self._prompt
         if not self._failure.by_service:
             self._operation.seems_broken = True
@@ -617,6 +826,7 @@ class Call:
         return Verdict.UNSCORED
 
     def _service_down(self) -> ServiceDown:
+        """Build the error that ends the job when an outage has reached its time limit."""
         addresses = " and ".join(self._failure.contact.services)
         source = f", from {addresses}" if addresses else ""
         return ServiceDown(

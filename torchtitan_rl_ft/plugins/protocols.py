@@ -1,4 +1,7 @@
-"""The interfaces of plug-ins: a data source, a reward, and a filter of prompt groups."""
+"""Defines the interfaces of a user's data source, reward and filter of prompt groups.
+
+It also has the values that these plug-ins receive: `Prompt`, `Response` and `PluginContext`.
+"""
 
 from __future__ import annotations
 
@@ -10,19 +13,22 @@ from typing import TYPE_CHECKING, Any, Protocol, runtime_checkable
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.plugins.typed_json import UnsupportedValue, join, split
 
-if TYPE_CHECKING:  # an environment's interpreter may lack it
+# An environment's interpreter imports this module, and may lack the tokenizers library.
+if TYPE_CHECKING:
     from tokenizers import Tokenizer
 
 PROMPT_CHARS = 120
+"""A message that names a prompt quotes at most this many of its characters."""
 
-_OPTIONAL = ("columns", "raw", "origin", "seen_sizes", "image_paths")  # stored only if they are set
+_OPTIONAL = ("columns", "raw", "origin", "seen_sizes", "image_paths")
+"""`Prompt.to_json` leaves out these fields when they are empty."""
 
 
 @dataclass(frozen=True)
 class Prompt:
     """One prompt in one epoch. A `DataSource` creates it, and rewards and filters receive it.
 
-    The journal stores prompts, so they cannot hold objects of your own classes. JSON values,
+    The job stores prompts on disk, so they cannot hold objects of your own classes. JSON values,
     tuples, sets, bytes, fractions, dates and NumPy values keep their types.
 
     Attributes:
@@ -35,9 +41,10 @@ class Prompt:
         raw: The prompt without the chat template, as text or as chat messages.
         origin: Where the row is, for error messages, such as `"train.jsonl, line 13"`.
         seen_sizes: The width and height at which the model sees each image of the prompt.
-        image_paths: For each column that names image files, one pair per image: the path as
-            stored, and the absolute path. An embedded image has `None` instead, and one that is
-            stored as a dict has that dict, without the image's content.
+        image_paths: For each column that names image files, a list with one item per image. The
+            item is a pair: the path as the data has it, and the absolute path. For an image that is
+            embedded in the data, the item is `None`. For one that the data stores as a dict, the
+            item is that dict, without the image's content.
 
     Example:
         ```python
@@ -61,13 +68,21 @@ class Prompt:
 
     @property
     def question(self) -> str:
-        """The text of `raw` or of its last message. Without `raw`, this is `text`."""
+        """The prompt's text without the chat template: `raw`, or the last message in `raw`. If the
+        prompt has no `raw`, this is `text`."""
         raw = self.raw or self.text
         return raw if isinstance(raw, str) else str(raw[-1].get("content"))
 
     def to_json(self) -> dict[str, Any]:
-        """Return the fields as plain JSON, as the journal stores them. If they have other types,
-        the key `"types"` describes those. Raises ConfigError for a type that cannot be stored."""
+        """Convert the prompt to plain JSON, as the job stores it.
+
+        Returns:
+            A dict with the fields. If some values have types that JSON lacks, such as tuples, the
+            key `"types"` describes them, so that `from_json` can restore them.
+
+        Raises:
+            ConfigError: A field holds a value that cannot be stored.
+        """
         fields = {name: getattr(self, name) for name in self.__dataclass_fields__}
         try:
             data, types = split({k: v for k, v in fields.items() if k not in _OPTIONAL or v})
@@ -83,6 +98,7 @@ class Prompt:
 
 
 def describe_prompt(prompt: Prompt) -> str:
+    """Name a prompt for an error message, by the start of its text and its place in the data."""
     text = prompt.question
     shown = text if len(text) <= PROMPT_CHARS else f"{text[:PROMPT_CHARS]}..."
     what = f"prompt {shown!r}" if text else "row"
@@ -192,8 +208,11 @@ class DataSource(Protocol):
         ...
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the position, which must be serializable as JSON. The journal stores it together
-        with the prompts drawn so far."""
+        """Return the source's current position, as a dict that can be serialized as JSON.
+
+        The job stores it together with the prompts drawn so far, and passes it to `load_state_dict`
+        after a fault or on a resume.
+        """
         ...
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -228,12 +247,15 @@ class Reward(Protocol):
     """A function that scores one response. `rl.reward` names it.
 
     It may be `async`. It may also be a class: the job constructs it with a `PluginContext`, calls
-    the instance, and at the end calls its `close()`, if it has one. Functions with the signatures
-    of verl, TRL and slime work too.
+    the instance, and at the end calls its `close()`, if it has one. Functions that were written for
+    verl, TRL, slime, ms-swift or EasyR1 work too.
 
-    A reward named `file.py:name` runs in worker processes. One named `module:name` runs in the
-    rollout process unless `rl.isolate_rewards` is set. A response on which it keeps raising gets
-    `environment.error_reward`. If its service has failed, the job waits and calls it again.
+    A reward named as `file.py:name` runs in worker processes. A `(prompt, response)` reward named
+    as `module:name` runs in the same process as the data source, unless `rl.isolate_rewards` is
+    set.
+
+    If the reward keeps raising on a response, that response gets `environment.error_reward`. If a
+    service that the reward uses has failed, the job waits and calls the reward again.
 
     Example:
         ```python
@@ -254,7 +276,7 @@ class Reward(Protocol):
 
         Returns:
             A number, or a dict whose `"score"` is the reward and whose other numbers are logged.
-            `None`, NaN and infinity leave the response unjudged, which keeps it out of the loss.
+            `None`, NaN and infinity leave the response unscored, which keeps it out of the loss.
         """
         ...
 
@@ -275,11 +297,11 @@ class GroupFilter(Protocol):
     """
 
     def __call__(self, prompt: Prompt, rewards: Sequence[float]) -> str | None:
-        """Decide on one prompt group.
+        """Decide whether to drop one prompt group, after its samples have been scored.
 
         Args:
             prompt: The group's prompt.
-            rewards: The reward of each sample, or NaN for an unjudged one.
+            rewards: The reward of each sample, or NaN for an unscored one.
 
         Returns:
             The reason to drop the group, or `None` to keep it.

@@ -1,8 +1,9 @@
 """Lets a reward function ask a judge: a model that the job serves in a frozen engine group.
 
-Each question is one connection to `questions.py` in the rollout process, so it works from any
-thread and event loop. An environment's interpreter imports this module, so it must work on
-Python 3.10 without libraries.
+Each question opens its own Unix socket connection to `questions.py` in the rollout process, so that
+any thread or event loop can ask. A `Ticket` tells the user's code where to connect.
+
+An environment's interpreter imports this module, so it must work on Python 3.10 without libraries.
 """
 
 from __future__ import annotations
@@ -26,14 +27,19 @@ MISPLACED = (
     "environment: move the question there"
 )
 _FULL_BACKLOG_S = 0.01
+"""If the server's queue of connections is full, `ask_async` connects again after this time."""
 
 misplaced = threading.Event()
-"""Set when other code has asked. That code may catch the error, or blame the model for it."""
+"""This flag is set when code asks a judge where that is not allowed, as in an environment's `step`.
+That code may catch the `JudgeError`, or blame the model for it. So the environment's worker checks
+the flag after each call."""
 
 
 class JudgeError(Exception):
-    """The judge cannot answer this question, for example because it is too long. If the judge
-    is down, the question waits instead."""
+    """The error for a question that the judge cannot answer, for example because it is too long.
+
+    A judge that is down does not cause this error. The question then waits for it.
+    """
 
 
 class Judge:
@@ -82,9 +88,11 @@ class Judge:
         tickets = _tickets()
         blocks = _in_event_loop()
         if blocks and tickets[0].pid == os.getpid():
+            # The event loop that this call would block may be the one that has to answer it.
             tickets[0].blocked = True
             raise JudgeError(BLOCKS_LOOP)
         with socket.socket(socket.AF_UNIX) as line:
+            # The wait must not end at a default timeout that the user's code has set for sockets.
             line.settimeout(None)
             line.connect(tickets[0].address)
             line.sendall(self._encode(tickets, messages, max_tokens, blocks))
@@ -92,7 +100,10 @@ class Judge:
                 return _text(reply.readline())
 
     async def ask_async(self, messages: Question, *, max_tokens: int | None = None) -> str:
-        """Like `ask`, for an `async` reward. Other calls run while this one waits."""
+        """Ask the judge a question from an `async` reward. Other calls run while this one waits.
+
+        The arguments, the result and the errors are those of `ask`.
+        """
         tickets = _tickets()
         loop = asyncio.get_running_loop()
         reply = b""
@@ -114,6 +125,10 @@ class Judge:
     def _encode(
         self, tickets: list[Ticket], messages: Question, max_tokens: int | None, blocks: bool
     ) -> bytes:
+        """Encode a question as one line of JSON, with the keys of the calls that may be asking.
+
+        `blocks` tells the server that the caller is blocking an event loop, which it refuses.
+        """
         if isinstance(messages, str):
             messages = [{"role": "user", "content": messages}]
         question = {**self._settings, "messages": messages, "max_tokens": max_tokens}
@@ -123,7 +138,15 @@ class Judge:
 
 @dataclass(eq=False)
 class Ticket:
-    """Tells one call of a reward where to ask, and tells the rollout process who is asking."""
+    """Permits one call of a reward to ask judges, and identifies that call to the rollout process.
+
+    Attributes:
+        address: The Unix socket on which the rollout process takes questions.
+        pid: The id of the rollout process.
+        key: A secret that names the call, so that its time limit stops while it waits for a reply.
+        blocked: True if the call has used `Judge.ask` in an event loop of the rollout process.
+        asked: True if the call may have asked a question.
+    """
 
     address: str
     pid: int
@@ -133,13 +156,18 @@ class Ticket:
 
 
 _current: ContextVar[Ticket | None] = ContextVar("ticket", default=None)
+"""The ticket of the call to which the running thread or task belongs."""
 
 _held: dict[Ticket, Callable[[], None]] = {}
+"""The tickets of all calls that are running in this process, each with its `on_ask` callback."""
 
 
 @contextlib.contextmanager
 def holding(ticket: Ticket | None, on_ask: Callable[[], None] = lambda: None) -> Generator[None]:
-    """Let the user's code in this block ask a judge."""
+    """Let the user's code in this block ask a judge with `ticket`. With None, do nothing.
+
+    `on_ask` is called before each question.
+    """
     if ticket is None:
         yield
         return
@@ -154,7 +182,14 @@ def holding(ticket: Ticket | None, on_ask: Callable[[], None] = lambda: None) ->
 
 
 def _tickets() -> list[Ticket]:
-    """A thread or a lasting task of the user's may work for any call of this process."""
+    """Return the tickets of the calls on whose behalf the running code may be asking.
+
+    Usually that is the current call's ticket alone. A thread or a background task of the user's
+    may have no current call. It could be working for any call of this process, so it gets all.
+
+    Raises:
+        JudgeError: No call that may ask a judge is running.
+    """
     held = _held.copy()
     own = _current.get()
     tickets = [own] if own is not None and own in held else list(held)
@@ -176,6 +211,7 @@ def _in_event_loop() -> bool:
 
 
 def _text(line: bytes) -> str:
+    """Return the text of the server's reply. Raise `JudgeError` if it is an error, or missing."""
     reply = json.loads(line) if line else {"error": "the job no longer waits for this call"}
     if "error" in reply:
         raise JudgeError(reply["error"])

@@ -1,4 +1,12 @@
-"""All reward functions of a job, with their weights."""
+"""Loads a job's reward functions, and combines their scores into one reward for each response.
+
+`open_rewards` decides where each function of `rl.reward` runs: in this process, in worker processes
+(`worker.py`), or in the environment's workers. `WeightedRewards.judge` then scores the responses of
+one prompt with all of them, and takes the weighted sum. A job calls it from `rollout/judging.py`,
+and `preview` and `check` call it directly.
+
+A *spec* is an entry of `rl.reward`, such as `file.py:name?option=1`.
+"""
 
 from __future__ import annotations
 
@@ -50,21 +58,27 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 WARN_FIRST_FAILURES = 4
-"""Prompts per function whose failure is a warning; after them, the 8th, the 16th and so on."""
+"""The user is warned about this many failed prompts of each function. Later warnings come only for
+the 8th, the 16th and so on."""
 
 ENVIRONMENT = "environment"
-"""The name and the spec of the environment's own reward."""
+"""The reward that the environment itself gives has this text as both its name and its spec."""
 
 SKIPPED = Score()
-"""Of a function that follows one that has failed on the response."""
+"""A function gets this score for a response that it skips, because an earlier function with the
+same workers has failed on that response. Compare it with `is`, since it equals any empty score."""
 
 Given = Sequence[Mapping[str, Score]]
-"""For each response, the scores that its environment's worker computed, by spec."""
+"""For each response, the scores that the environment's worker has already computed, by spec."""
 
 
 @dataclass
 class GivenReward:
-    """A reward that has already run, because it needs the episode's environment."""
+    """Stands in for a reward that runs in the environment's worker, because it needs the episode.
+
+    Its real scores arrive in the argument `given` of `WeightedRewards.judge`. Without those, it
+    gives no response a score.
+    """
 
     convention: str = ENVIRONMENT
     batched: bool = False
@@ -78,8 +92,10 @@ class GivenReward:
 
 @dataclass(frozen=True)
 class Term:
+    """One reward function with its weight, as a term of the weighted sum."""
+
     name: str
-    """Unique in the job; names the function's metrics."""
+    """The name in the function's metrics, as in `rewards/NAME/mean`. It is unique in the job."""
 
     spec: str
     function: RewardFunction
@@ -88,31 +104,53 @@ class Term:
 
 @dataclass(frozen=True)
 class Judged:
+    """Holds the result of scoring the responses of one prompt."""
+
     rewards: list[float]
-    """One per response; NaN if it is unjudged."""
+    """The total reward of each response, or NaN if the response is unscored."""
 
     scores: dict[str, list[Score]]
-    """By the name of the term."""
+    """The unweighted scores that each function gave the responses, by the name of its term."""
 
 
 @dataclass(frozen=True)
 class _Group:
+    """Holds what the functions share while they score the responses of one prompt."""
+
     prompt: Prompt
     responses: Sequence[Response]
     given: Given
     held_out: bool
 
     rounds: dict[PluginWorkers, OrderedCalls]
+    """For each pool of workers, the object that calls the pool's functions in their order."""
 
     results: dict[str, asyncio.Task[list[Score]]] = field(default_factory=dict)
+    """The task that computes each term's scores, by name. A later term may wait for one."""
 
     async def score(self, function: RewardFunction, positions: Sequence[int]) -> list[Score]:
+        """Call `function` on the responses at `positions`, without waiting out an outage."""
         if isinstance(function, WorkerReward):
             return await self.rounds[function.workers].scores(function, positions)
         return await function.scores(self.prompt, [self.responses[i] for i in positions])
 
 
 class WeightedRewards:
+    """Scores responses with all reward functions of a job, and sums the weighted scores.
+
+    Create it with `open_rewards`, and close it when the job ends.
+
+    Args:
+        terms: The functions, in the order of `rl.reward`.
+        warn: Shows the user that a function has failed on a prompt.
+        limit: Stops the job if a function keeps failing. `preview` and `check` have none.
+        optional: True if the job can learn without rewards, because it has a teacher. A training
+            group in which no response gets a reward then trains with rewards of 0.
+        outages: Tells failures of a service from those of the model. Without it, a failed call is
+            not repeated, and no service is waited for.
+        tries: How often a function must fail on a response before the model is blamed.
+    """
+
     def __init__(
         self,
         terms: list[Term],
@@ -132,6 +170,7 @@ class WeightedRewards:
         self._failures: Counter[str] = Counter()
 
     def is_waiting(self) -> bool:
+        """Return whether any call of a reward is waiting for its service."""
         return bool(self.outages and self.outages.waits)
 
     async def judge(
@@ -142,11 +181,30 @@ class WeightedRewards:
         *,
         held_out: bool = False,
     ) -> Judged:
-        """Raises RewardFailed, Quarantined, RewardBroken, ServiceDown."""
+        """Score the responses of one prompt with every function, and sum the weighted scores.
+
+        A function that returns None for a response is left out of that sum. The reward is NaN if
+        all functions return None, or if one of them fails. The caller decides from `Score.cause`
+        whether such a response gets the error reward instead.
+
+        Args:
+            prompt: The prompt of the responses.
+            responses: The responses to score.
+            given: The scores that the environment's workers have computed for the responses.
+            held_out: True in an evaluation, whose failures do not count towards the failure limit.
+
+        Raises:
+            RewardFailed: A function in this process has failed, and there is no `outages`.
+            Quarantined: A function is known to crash this process on this prompt.
+            RewardBroken: A function has failed on too many prompts, so the job must stop.
+            ServiceDown: A function's service has been unavailable for the job's time limit.
+        """
         call = functools.partial(self._score_group, prompt, responses, given, held_out)
         if self._optional:
             default = math.nan if held_out else 0.0
             return _with_default_reward(await call(), len(responses), default)
+        # One function may return None for most prompts. But the job must stop at its start if the
+        # sum of all functions never gives a number, so the limit also watches that sum.
         name = f"the reward ({', '.join(term.spec for term in self.terms)})"
         if self._limit is None or not self._limit.is_initial(name):
             return await call()
@@ -157,6 +215,7 @@ class WeightedRewards:
     async def _score_group(
         self, prompt: Prompt, responses: Sequence[Response], given: Given, held_out: bool
     ) -> Judged:
+        """Run a task for each term, report the failures, and sum the weighted scores."""
         in_workers = [t.function for t in self.terms if isinstance(t.function, WorkerReward)]
         rounds = {}
         for workers in {function.workers for function in in_workers}:
@@ -176,11 +235,14 @@ class WeightedRewards:
         return Judged(rewards, scores)
 
     async def _watch_term(self, term: Term, group: _Group) -> list[Score]:
+        """Return one function's scores for the group, and tell the failure limit the outcome."""
         call = functools.partial(self._score_term, term, group)
         if self._limit is None:
             try:
                 return await call()
             except NoJudge:
+                # `preview` and `check` start no engines, so a function that asks a judge gives no
+                # score there. The other functions still do.
                 return [Score()] * len(group.responses)
         return await self._limit.watch(
             _label(term.spec),
@@ -192,10 +254,12 @@ class WeightedRewards:
         )
 
     async def _score_term(self, term: Term, group: _Group) -> list[Score]:
+        """Return one function's score for each response, after any retries and waits."""
         function, prompt = term.function, group.prompt
         if isinstance(function, GivenReward) and group.given:
             return [_given_score(of_response, term.spec) for of_response in group.given]
 
+        # `GroupScoring` sees only the responses in `positions`, and numbers them from 0.
         async def score(indices: Sequence[int]) -> list[Score]:
             return await group.score(function, [positions[i] for i in indices])
 
@@ -203,6 +267,8 @@ class WeightedRewards:
             positions = await self._wait_for_earlier_terms(term, group)
             scores = await group.score(function, positions)
         else:
+            # The start time is taken before the wait, because this function's first try runs in
+            # the same request to a worker as the earlier functions.
             began_s = clock.now()
             prompt_id = hash((prompt.index, prompt.text))
             label = _label(term.spec)
@@ -216,6 +282,15 @@ class WeightedRewards:
         return [scored.get(i, SKIPPED) for i in range(len(group.responses))]
 
     async def _wait_for_earlier_terms(self, term: Term, group: _Group) -> list[int]:
+        """Wait for the functions that must run before `term`, which may use what they have stored.
+
+        Only functions that are not `async` are waited for. In workers, those are the ones that
+        `OrderedCalls` runs first. In this process, they are the earlier ones of the same module.
+
+        Returns:
+            The positions of the responses that `term` should score. In workers, a response on which
+            an earlier function has failed is left out.
+        """
         function = term.function
         earlier_scores: list[list[Score]] = []
         if isinstance(function, WorkerReward):
@@ -231,7 +306,14 @@ class WeightedRewards:
         return [i for i in positions if not any(scores[i].error for scores in earlier_scores)]
 
     def report(self, what: str, prompt: Prompt, error: str, result: str = "") -> None:
-        """Log a failure of the user's code, and warn at growing intervals for each `result`."""
+        """Log that the user's code has failed on a prompt, and warn at growing intervals.
+
+        Args:
+            what: Names the reward or the environment that has failed.
+            prompt: The prompt on which it has failed.
+            error: The error message.
+            result: Text to append about the consequence. Each consequence is counted separately.
+        """
         self._failures[what + result] += 1
         count = self._failures[what + result]
         message = f"{what} failed on {describe_prompt(prompt)}: {error}{result}"
@@ -241,6 +323,7 @@ class WeightedRewards:
             self._warn(message + (f" ({count} prompts so far)" if count > 1 else ""))
 
     async def close(self) -> None:
+        """Close every function and its workers, even if closing one of them raises."""
         async with contextlib.AsyncExitStack() as stack:
             for term in self.terms:
                 stack.push_async_callback(term.function.close)
@@ -259,6 +342,10 @@ def _same_module(spec: str, other: str) -> bool:
 
 
 def _given_score(scores: Mapping[str, Score], spec: str) -> Score:
+    """Return the score that the environment's worker has computed for `spec`.
+
+    The episode has already waited for services, so an error without a known cause is the model's.
+    """
     score = scores.get(spec, Score())
     if score.error and not score.cause:
         return replace(score, cause="response")
@@ -266,7 +353,12 @@ def _given_score(scores: Mapping[str, Score], spec: str) -> Score:
 
 
 def _group_error(scores: Sequence[Score]) -> str | None:
-    """The first error, if the function failed for every response. Empty if it got none."""
+    """Tell the failure limit whether a function has failed on a whole group.
+
+    Returns:
+        The first error if the function failed on every response that it got, and None if it worked
+        on any. If it skipped all responses, the result is an empty string, which counts as neither.
+    """
     errors = [score.error for score in scores if score is not SKIPPED]
     if not errors:
         return ""
@@ -274,6 +366,7 @@ def _group_error(scores: Sequence[Score]) -> str | None:
 
 
 def _with_default_reward(judged: Judged, responses: int, default: float) -> Judged:
+    """If no response has a reward, give `default` to each one on which no function has failed."""
     if not _no_number(judged):
         return judged
     rewards = []
@@ -284,6 +377,7 @@ def _with_default_reward(judged: Judged, responses: int, default: float) -> Judg
 
 
 def _no_number(judged: Judged) -> str | None:
+    """Return an error for the failure limit if no response has a finite reward, or else None."""
     if any(math.isfinite(reward) for reward in judged.rewards):
         return None
     return "no response got a number (None, NaN and infinity leave a response unjudged)"
@@ -303,9 +397,24 @@ async def open_rewards(
     images: Path | None = None,
     in_workers: bool = False,
 ) -> WeightedRewards:
-    """Load `rl.reward`, except the specs whose scores are `given` by the environment's workers.
-    `warn` gets the failures of calls. With `in_workers`, no function runs in this process. Raises
-    ConfigError."""
+    """Load the functions of `rl.reward`, and start the workers of those that need them.
+
+    Args:
+        resolved: The job's configuration.
+        context: The argument for the constructors of reward classes.
+        warn: Shows the user that a function has failed on a prompt.
+        step: Returns the last committed step, which functions of some frameworks receive.
+        guard: Logs the calls in this process, so that a crash can be traced to its prompt.
+        limit: Stops the job if a function keeps failing.
+        outages: Lets failed calls be repeated, and wait for their services.
+        given: The specs that the environment's workers compute. They are not loaded here.
+        epochs_per_step: The share of the data that one step uses, or 0 if that is unknown.
+        images: The folder with the data's images, if it has any.
+        in_workers: If true, every function runs in workers, and none in this process.
+
+    Raises:
+        ConfigError: A function cannot be imported or called.
+    """
     rl, rollout = resolved.sections.rl, resolved.sections.rollout
     specs = reward_specs(rl.reward)
     weights = rl.reward_weights or [1.0] * len(specs)
@@ -313,6 +422,8 @@ async def open_rewards(
         specs = [*specs, ENVIRONMENT]
         weights = [*weights, 1.0]
     args = _slime_args(resolved, context)
+    # `check`, which has no failure limit, turns everything that `warn` gets into an error. Mere
+    # advice therefore goes to the log there.
     advise = warn if limit else logger.warning
     settings = WorkerSettings(
         timeout_s=rl.reward_timeout_s,
@@ -358,18 +469,28 @@ async def open_rewards(
 def _worker_sets(
     specs: Sequence[str], isolate: bool, in_workers: bool, advise: Callable[[str], None]
 ) -> list[list[str]]:
+    """Divide the specs into sets that each share a pool of workers.
+
+    A spec that is in no set runs in this process. `isolate` is `rl.isolate_rewards`, which gives
+    every spec its own pool.
+    """
     if isolate:
         _warn_of_lost_sharing(specs, advise)
         return [[spec] for spec in specs]
     if in_workers:
         return _sharing_code(specs)
     if any(map(_is_module, specs)):
+        # `runs_in_process` imports the user's modules, and sockets must be observed before that.
         network.install(is_worker=False)
     return _sharing_code([spec for spec in specs if not runs_in_process(spec)])
 
 
 def load_reward(spec: str, context: PluginContext) -> Reward:
-    """A `(prompt, response)` plug-in. Raises ConfigError."""
+    """Import a reward that takes `(prompt, response)` into this process. A class is constructed.
+
+    Raises:
+        ConfigError: The reward cannot be loaded, or is not callable.
+    """
     with network.importing():
         reward = loading.load("rl.reward", spec, context)
     if not callable(reward):
@@ -378,7 +499,11 @@ def load_reward(spec: str, context: PluginContext) -> Reward:
 
 
 def runs_in_process(spec: str) -> bool:
-    """True for a `module:name` plug-in in this package's own form."""
+    """Return whether a reward runs in the calling process unless `rl.isolate_rewards` is set.
+
+    That holds for a `module:name` spec whose reward does not have the signature of another
+    framework, such as TRL or verl. To find that out, this function imports the module.
+    """
     if not _is_module(spec):
         return False
     with network.importing():
@@ -389,12 +514,17 @@ def runs_in_process(spec: str) -> bool:
 
 
 def _is_module(spec: str) -> bool:
+    """Return whether a spec is `module:name`, and no built-in reward, file or script's object."""
     parsed = PluginSpec.parse(spec)
     return not (spec in BUILT_IN_REWARDS or parsed.is_file or parsed.is_object)
 
 
 def _sharing_code(specs: Sequence[str]) -> list[list[str]]:
-    """Group the functions of one file, module or script, and those that import the same file."""
+    """Group the specs that share code, and may therefore use each other's variables.
+
+    Two specs share code if they come from the same file, module or script, or if they import the
+    same file of the user's. Each group keeps the order of `specs`.
+    """
     sources = kept_code.sources()
     code = {}
     for spec in dict.fromkeys(specs):
@@ -402,6 +532,7 @@ def _sharing_code(specs: Sequence[str]) -> list[list[str]]:
         code[spec] = {parsed.location, *sources.imported[sources.add(parsed)]}
     groups: list[set[str]] = []
     for spec in specs:
+        # A spec joins all groups with which it shares code, which merges those groups into one.
         joined = [group for group in groups if any(code[spec] & code[other] for other in group)]
         groups = [group for group in groups if group not in joined]
         groups.append({spec}.union(*joined))
@@ -409,7 +540,11 @@ def _sharing_code(specs: Sequence[str]) -> list[list[str]]:
 
 
 def _warn_of_lost_sharing(specs: Sequence[str], warn: Callable[[str], None]) -> None:
-    """Release 0.4.0 let such functions share their workers even with rl.isolate_rewards."""
+    """Warn if `rl.isolate_rewards` separates functions that share code.
+
+    Release 0.4.0 let such functions share their variables despite that key, so one of them may
+    depend on what another has stored.
+    """
     for shared in _sharing_code([spec for spec in specs if spec not in BUILT_IN_REWARDS]):
         if len(set(shared)) > 1:
             warn(
@@ -420,12 +555,13 @@ def _warn_of_lost_sharing(specs: Sequence[str], warn: Callable[[str], None]) -> 
 
 
 def _names(specs: Sequence[str]) -> list[str]:
-    """The names of the functions; a repeated name gets its position in the list."""
+    """Return a unique name for each spec. A repeated name gets its position, as in `score.2`."""
     names = [PluginSpec.parse(spec).name for spec in specs]
     return [name if names.count(name) == 1 else f"{name}.{i}" for i, name in enumerate(names, 1)]
 
 
 def _slime_args(resolved: Resolved, context: PluginContext) -> dict[str, Any]:
+    """Return the job's settings under slime's names, for rewards that take slime's `args`."""
     rl, rollout = resolved.sections.rl, resolved.sections.rollout
     return {
         "hf_checkpoint": str(context.model_path),

@@ -1,4 +1,12 @@
-"""The process that calls a file's rewards, or the filter, in its main thread (see functions.py)."""
+"""A worker process that runs the user's reward functions, or the filter of prompt groups.
+
+`PluginWorkers` in `functions.py` starts a pool of these processes for each set of rewards that
+share code. A worker imports its functions and sends a greeting that describes them. It then answers
+JSON requests, calling the user's code in its main thread. A crash or a hang there costs only this
+process, and not the rollout role.
+
+An environment's worker imports `RewardWorker` too, for the rewards that need an episode's instance.
+"""
 
 from __future__ import annotations
 
@@ -44,15 +52,31 @@ if TYPE_CHECKING:
     from torchtitan_rl_ft.rewards.images import RewardImages
 
 _images: RewardImages | None = None
-"""None in an environment's worker, whose rows stay as they are."""
+"""Puts the images into the prompts that rewards get. `serve` sets it. It stays None in an
+environment's worker, whose rewards get the rows unchanged."""
 
 _called: set[object] = set()
+"""The functions that this process has called before, as their `RewardWorker` or `FilterWorker`."""
 
 _service_errors: deque[str] = deque(maxlen=1000)
+"""The recent error messages of calls that a service has failed. `_staleness` uses them."""
 
 
 class RewardWorker:
+    """Loads one reward function, and calls it with the arguments that its framework would pass.
+
+    Args:
+        spec: The function's entry in `rl.reward`.
+        seed: The value of `rl.seed`, for the constructor of a reward class.
+        model_path: The folder of the initial model, for the constructor of a reward class.
+        args: The job's settings under slime's names.
+
+    Raises:
+        ConfigError: The function cannot be loaded, or its parameters match no known framework.
+    """
+
     def __init__(self, spec: str, seed: int, model_path: str, args: dict[str, Any]) -> None:
+        # The loop must exist before the import, because the user's clients may bind to it.
         event_loop()
         self._args = args
         self.function: Any = loading.find("rl.reward", spec)
@@ -65,16 +89,24 @@ class RewardWorker:
                 self.function = swift.construct(self.function, spec, context, args)
             else:
                 self.function = loading.load("rl.reward", spec, context)
+            # The constructor has received the spec's options, so the calls get none.
             self._options = {}
         self.convention = _convention_of(self.function, spec, for_swift)
         self._last_call: RewardCall | None = None
         self.greeting = [self.convention.name, self.convention.batched, is_async(self.function)]
 
     def answer(self, request: dict[str, Any]) -> dict[str, Any]:
+        """Score the responses in `request`, and wait for the result even if it is `async`."""
         return awaited(self.start(request))
 
     def start(self, request: dict[str, Any]) -> Any:
-        """The answer, or an awaitable of it. A plain function runs outside the event loop."""
+        """Call the function on the responses in `request`, which has the fields of a `RewardCall`.
+
+        A function that is not `async` runs outside the event loop, so it may start its own loop.
+
+        Returns:
+            A dict with the `"scores"`, or an awaitable of that dict for an `async` function.
+        """
         request["prompt"] = Prompt.from_json(request["prompt"])
         if _images:
             request["prompt"] = _images.fill(request["prompt"], native=self.convention is NATIVE)
@@ -88,30 +120,44 @@ class RewardWorker:
         return later() if inspect.isawaitable(result) else self._scores(result)
 
     def _scores(self, result: Any) -> dict[str, Any]:
+        """Convert what the function has returned to JSON, with one score for each response."""
         results = result if self.convention.batched else [result]
         scores = map(Score.of, results)
         return {"scores": [{"value": each.value, "extras": each.extras} for each in scores]}
 
     def arguments_changed(self) -> bool:
-        """Whether the lists that its last call shared with other functions differ from new ones."""
+        """Return whether a function has modified the argument lists of this reward's last call.
+
+        As in TRL, the functions of one worker get the same list objects, so a later function sees
+        such a change. The job then warns the user, and repeats those functions together in a retry.
+        """
         call = self._last_call
         if call is None or not call.lists:
             return False
+        # Calling a dummy function builds unmodified lists in `fresh.lists`. That is done for both
+        # forms in which TRL passes prompts: as text and as chat messages.
         fresh = replace(call, lists={}, options={})
         as_chat = replace(call.prompt, raw=[{"role": "user", "content": call.prompt.question}])
         for each in (fresh, replace(fresh, prompt=as_chat)):
             TRL.call(lambda **_: [None] * len(call.responses), each)
         try:
             return any(not _same(lists, fresh.lists[chat]) for chat, lists in call.lists.items())
-        except Exception:
+        except Exception:  # A function has added a value that cannot be compared.
             return True
 
     def close(self) -> None:
+        """Call the reward's own `close()`, if it has one."""
         if callable(close := getattr(self.function, "close", None)):
             awaited(close())
 
 
 class FilterWorker:
+    """Loads and calls `rl.filter`, which runs in a worker only with `rl.isolate_rewards`.
+
+    Raises:
+        ConfigError: The filter cannot be loaded, or is not callable.
+    """
+
     def __init__(self, spec: str, seed: int, model_path: str) -> None:
         self.function = loading.load("rl.filter", spec, _context(seed, model_path))
         if not callable(self.function):
@@ -119,11 +165,17 @@ class FilterWorker:
         self.greeting: list[Any] = []
 
     def start(self, request: dict[str, Any]) -> Any:
+        """Ask the filter about one prompt group. The answer's `"reason"` is None to keep it."""
         reason = awaited(self.function(Prompt.from_json(request["prompt"]), request["rewards"]))
         return {"reason": None if reason is None else str(reason)}
 
 
 def _convention_of(function: Any, spec: str, for_swift: bool) -> Convention:
+    """Decide which framework's arguments a loaded reward takes, usually from its parameter names.
+
+    Raises:
+        ConfigError: The reward is not callable, or nothing tells how to call it.
+    """
     if callable(function):
         if for_swift:
             return SWIFT
@@ -133,6 +185,8 @@ def _convention_of(function: Any, spec: str, for_swift: bool) -> Convention:
         if parsed.is_object and _takes_keywords(function):
             return TRL
         if not parsed.is_file:
+            # Other rewards, such as `module:name`, get `(prompt, response)` under any parameter
+            # names, just as they would in the rollout process.
             return NATIVE
     raise ConfigError(
         f"rl.reward = {spec!r}: cannot tell how to call it. Name its parameters {SIGNATURES}"
@@ -140,7 +194,7 @@ def _convention_of(function: Any, spec: str, for_swift: bool) -> Convention:
 
 
 def _same(a: Any, b: Any) -> bool:
-    """Like `==`, but it also compares arrays, and NaN equals itself."""
+    """Return whether two values have equal types and contents. Arrays work, and NaN equals NaN."""
     if type(a) is not type(b):
         return False
     if type(a) in (list, tuple):
@@ -153,13 +207,16 @@ def _same(a: Any, b: Any) -> bool:
 
 
 def _takes_keywords(function: Any) -> bool:
+    """Return whether the function has a `**kwargs` parameter."""
     try:
         return inspect.getfullargspec(function).varkw is not None
-    except TypeError:
+    except TypeError:  # A compiled function may have no signature to inspect.
         return False
 
 
 def _context(seed: int, model_path: str) -> PluginContext:
+    # This import is local because an environment's interpreter, which also imports this module, may
+    # lack the tokenizers library.
     from torchtitan_rl_ft.models.tokenizer import load_tokenizer
 
     return PluginContext(seed, load_tokenizer(Path(model_path)), Path(model_path))
@@ -170,6 +227,11 @@ def _answer(
     calls: OverlappingCalls,
     request: dict[str, Any],
 ) -> dict[str, Any]:
+    """Answer one request of the pool: call the function that it names, or cancel an earlier call.
+
+    An exception of the user's code becomes an answer with `"error"`. If the request has an id, an
+    `async` call may go on in the background, and `calls` sends its answer when it ends.
+    """
     if "cancel" in request:
         return calls.cancel(request["cancel"])
     call_id = request.pop("id", None)
@@ -177,13 +239,15 @@ def _answer(
     ticket = Ticket(**ticket_fields) if ticket_fields else None
     worker = workers[request.pop("spec")]
     trace = calls.channel.trace(call_id)
+    # Looking for modified arguments takes time, and matters only when calls are repeated. So it is
+    # done only for a function's first call, for a retry, and after a failure.
     check_arguments = request.pop("is_retry", False) or worker not in _called
     _called.add(worker)
     with trace.running():
         try:
             with holding(ticket):
                 answer = worker.start(request)
-        except Exception as e:
+        except Exception as e:  # The user's code may raise anything.
             answer = failure(e)
             check_arguments = True
     found = {}
@@ -199,18 +263,26 @@ def _answer(
 async def _finish(
     pending: Awaitable[dict[str, Any]], ticket: Ticket | None, trace: Trace, found: dict[str, Any]
 ) -> dict[str, Any]:
+    """Wait for an `async` reward, and complete its answer as `_answer` does for other rewards."""
     with contextlib.closing(trace), trace.running():
         try:
             with holding(ticket):
                 answer = await pending
         except (Exception, SystemExit, asyncio.CancelledError) as e:
+            # Even `sys.exit()` fails only this call, because other calls share the event loop.
             answer = failure(e)
     return answer | found | _observations(ticket, trace) | _staleness(answer)
 
 
 def _staleness(answer: dict[str, Any]) -> dict[str, bool]:
-    """Ask for a new worker if this one repeats a service's failure without asking the service. A
-    cache may hold the error's body, or a client a broken connection."""
+    """Ask the pool to replace this worker if it repeats a service's error without contacting it.
+
+    The user's code may have cached the error's body, or its client may hold a broken connection.
+    Retries in this process would then keep failing after the service has recovered.
+
+    Returns:
+        The field `"stale"` for the answer of a failed call that used no service, or else no field.
+    """
     if "error" not in answer:
         return {}
     contact = Contact.of(answer)
@@ -224,6 +296,13 @@ def _staleness(answer: dict[str, Any]) -> dict[str, bool]:
 
 
 def _observations(ticket: Ticket | None, trace: Trace) -> dict[str, Any]:
+    """Return the fields that every answer has besides its result, for the pool to act on.
+
+    They say what the call has met on the network, and whether it has asked a judge. They also say
+    whether this process holds GPU memory, has failed to read an image, or has used the text of an
+    image's relative path.
+    """
+    # Importing torch takes seconds, so CUDA is checked only if the user's code has imported it.
     is_initialized = getattr(sys.modules.get("torch.cuda"), "is_initialized", lambda: False)
     return {
         "contact": vars(trace.contact),
@@ -237,10 +316,24 @@ def _observations(ticket: Ticket | None, trace: Trace) -> dict[str, Any]:
 def serve(
     key: str, specs: list[str], args: dict[str, Any], images: str | None = None, **plugin: Any
 ) -> None:
+    """Load the functions, and answer requests from stdin on stdout until the pool hangs up.
+
+    If a function cannot be loaded, the worker sends that error in place of its greeting, and ends.
+
+    Args:
+        key: `"rl.reward"` or `"rl.filter"`, which says what kind of function the specs name.
+        specs: The functions that share this process.
+        args: The job's settings under slime's names.
+        images: The folder with the data's images, if it has any.
+        **plugin: The `seed` and `model_path` for the constructors of the user's classes.
+    """
+    # This import is local because an environment's interpreter may lack the libraries it needs.
     from torchtitan_rl_ft.rewards.images import RewardImages
 
     global _images
     _images = RewardImages(Path(images) if images else None, Path(plugin["model_path"]))
+    # The user's code and its subprocesses must neither read requests nor print into the answers. So
+    # the channel gets copies of stdin and stdout, which then lead to /dev/null and to stderr.
     calls = OverlappingCalls(os.dup(0), os.dup(1))
     os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
     os.dup2(2, 1)
@@ -257,6 +350,8 @@ def serve(
 
     def answer(request: dict[str, Any]) -> dict[str, Any]:
         nonlocal lists
+        # Functions that score the same responses share TRL's argument lists. The first of their
+        # requests brings an empty dict for those lists, and the following requests reuse it.
         lists = request.setdefault("lists", lists)
         return _answer(workers, calls, request)
 
@@ -268,6 +363,7 @@ def serve(
 
 
 def main() -> None:
+    """Run a worker. The last command-line argument has the arguments of `serve` as JSON."""
     hangup.unblock_for_users_code()
     log_stack_on_signals()
     with logging_stack_on_exit():

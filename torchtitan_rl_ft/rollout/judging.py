@@ -1,4 +1,10 @@
-"""Loads a job's environment, rewards and filter, with crash tracing and failure limits."""
+"""Loads the user's environment, rewards and filter, and gives finished episodes their rewards.
+
+The rollout role calls `open_environment` and `open_scorer` when it starts. They add the protections
+that the user's code needs in a long job: waiting for services (`plugins/outages.py`), tracing a
+crash to its prompt (`plugins/guard.py`), and stopping the job if the code keeps failing
+(`rewards/failure_limit.py`). `group_rollout.py` then uses the `Scorer` for each prompt group.
+"""
 
 from __future__ import annotations
 
@@ -49,31 +55,38 @@ AsyncFilter = Callable[[Prompt, Sequence[float]], Awaitable[str | None]]
 logger = logging.getLogger(__name__)
 
 BLAMED = ". The episode gets environment.error_reward"
+"""This text ends the warning about an environment's error if the model is blamed for that error."""
 
 FIRST_SAMPLES = 64
-"""By default, this many must fail before a job stops at its start. If nine in ten answers are
-malformed, that happens to one job in 850."""
+"""By default, a job stops for code that has never worked only after this many samples have failed.
+If the code works but fails on nine answers in ten, one job in 850 is stopped by mistake."""
 
 BLOCKED_SHARE = 0.8
-"""Share of recovery.rank_silence_timeout_s after which a blocked process writes its stacks and
-exits. The supervisor's SIGKILL would leave none."""
+"""If the user's code blocks this process for this share of `recovery.rank_silence_timeout_s`, the
+process logs its stacks and exits. The supervisor would kill it soon after, which logs no stacks."""
 
 
 async def keep_all(prompt: Prompt, rewards: Sequence[float]) -> None:
-    """The filter of a job that has none."""
+    """Keep every prompt group. A job without `rl.filter` uses this as its filter."""
 
 
 @dataclass(frozen=True)
 class Scorer:
-    """The user's code for a prompt group. Calls raise RewardFailed, Quarantined, RewardBroken."""
+    """Bundles the user's code that handles a prompt group: rewards, filter and environment.
+
+    Create it with `open_scorer`. Scoring and filtering can raise `RewardFailed` or `Quarantined`,
+    which concern one prompt, and `RewardBroken` or `ServiceDown`, which end the job.
+    """
 
     rewards: WeightedRewards
     filter: AsyncFilter = keep_all
-    """Returns the reason to drop the group, or None."""
+    """Returns the reason to drop a scored group, or None to keep the group."""
 
     environment: JobEnvironment | None = None
     limit: FailureLimit | None = None
     error_reward: float | None = None
+    """The reward of an episode whose failure the model has caused (`environment.error_reward`).
+    With None, such an episode ranks last in its group, and gets at most 0."""
 
     async def score(
         self,
@@ -83,7 +96,22 @@ class Scorer:
         *,
         held_out: bool = False,
     ) -> Judged:
-        """The rewards of finished episodes. `Judged.scores` omits those with a fixed reward."""
+        """Compute the final reward of each finished episode of one prompt group.
+
+        An episode that already has a fixed reward, for example after an error of its environment,
+        does not go to the reward functions. An episode whose failure the model has caused is marked
+        as blamed, and gets the error reward.
+
+        Args:
+            prompt: The group's prompt.
+            episodes: The finished episodes.
+            responses: The response of each episode, as reward functions receive it.
+            held_out: True in an evaluation, whose failures do not count towards the failure limit.
+
+        Returns:
+            One reward for each episode, or NaN if it is unscored. The lists in `Judged.scores` can
+            be shorter, because they leave out the episodes with a fixed reward.
+        """
         to_score = [i for i, episode in enumerate(episodes) if episode.fixed_reward is None]
         judged = Judged([], {})
         if to_score:
@@ -113,7 +141,14 @@ class Scorer:
         *,
         held_out: bool,
     ) -> None:
-        """Play a group, and report the failures of its environment."""
+        """Call `play` to finish a group's episodes, and check whether their environment has worked.
+
+        The user is warned about the environment's errors. A group on which it has not worked counts
+        towards the failure limit. In a job without an environment, this only calls `play`.
+
+        Raises:
+            RewardBroken: The environment has failed on too many prompts, so the job must stop.
+        """
         if self.environment is None or self.limit is None:
             return await play()
         await self.limit.watch(
@@ -126,6 +161,12 @@ class Scorer:
         )
 
     def _review_episodes(self, prompt: Prompt, episodes: Sequence[Episode]) -> str | None:
+        """Report the errors of a group's finished episodes, and judge the environment by them.
+
+        Returns:
+            None if the environment has worked on this prompt, and an error message if it has
+            failed. An empty string means that the episodes show neither.
+        """
         assert self.environment is not None
         section = self.environment.config.environment
         any_done = any(e.transcript and e.transcript.outcome == "done" for e in episodes)
@@ -136,20 +177,27 @@ class Scorer:
         for episode in episodes:
             played = episode.transcript
             assert played is not None
+            # Any message besides the replies and the errors of tool calls is a real observation.
             has_observation = len(played.messages) > played.turns + played.call_errors
             if not played.error:
+                # If the environment has tools, an episode that never used one shows nothing.
                 if has_observation or (played.outcome == "done" and not episode.has_tools):
                     works = True
                 continue
             was_interrupted = has_observation or played.error == ROLE_RESTARTED
             if played.outcome == "abandoned" and was_interrupted:
+                # A fault has ended this episode, which does not show a bug in the environment.
                 continue
             if played.outcome == "timeout" and section.timeout_reward is not None:
+                # The user has set a reward for timeouts, and so expects them.
                 continue
 
+            # The user sees the first error for which the model is blamed, and the first other one.
             to_report.setdefault(BLAMED if episode.blamed else "", played.error)
             only_failed_calls = played.calls > 0 and not has_observation
             if played.outcome == "error" and any_done and not only_failed_calls:
+                # Another episode has finished, so the model can avoid this error. That proves
+                # nothing if no tool call has worked here, as the other may just have used no tools.
                 works = True
             elif played.outcome not in LIMITS:
                 errors.append(played.error)
@@ -159,11 +207,17 @@ class Scorer:
         if not works:
             return errors[0] if errors else self.environment.pool.tools_broken
         if any_error and not any_done:
+            # The episodes without an error all stopped early, perhaps before they reached a bug.
             return ""
         return None
 
 
 def _why_unscored(episode: Episode, scores: Mapping[str, Score]) -> str:
+    """Describe the failure that has left an episode without a reward.
+
+    `scores` has the episode's score from each reward function. The result is empty if nothing has
+    failed: the functions have returned None, or a restart of this role has abandoned the episode.
+    """
     for name, score in scores.items():
         if score.error:
             return f"the reward {name}: {score.error}"
@@ -184,8 +238,24 @@ async def open_environment(
     epochs_per_step: float = 0.0,
     events: EventSink | None = None,
 ) -> AsyncIterator[JobEnvironment | None]:
-    """None if the job has no environment. Without `recovers`, no failure is retried or waited for.
-    Raises ConfigError."""
+    """Start the job's environment with its workers, and close it when the block ends.
+
+    Args:
+        resolved: The job's configuration.
+        context: Gives the folder of the model, whose chat template formats the episodes.
+        codec: Converts between text and tokens.
+        warn: Shows a warning to the user.
+        step: Returns the last committed step.
+        recovers: If false, as in `preview`, no failure is retried and no service is waited for.
+        epochs_per_step: The share of the data that one step uses, or 0 if that is unknown.
+        events: Receives the outages of the environment's services, as faults of the job.
+
+    Yields:
+        The environment, or None if the job has none.
+
+    Raises:
+        ConfigError: The environment cannot be started, or nothing would reward its episodes.
+    """
     config = resolved.sections
     if not config.environment.key:
         yield None
@@ -209,7 +279,7 @@ async def open_environment(
 
 
 def _outages(resolved: Resolved, warn: Callable[[str], None], events: EventSink | None) -> Outages:
-    """Without `events`, an outage is only a warning."""
+    """Create an `Outages` that logs each outage as a `Fault` event, or without `events` warns."""
 
     def report(name: str, cause: str, lasted_s: float | None) -> None:
         if events is None:
@@ -232,8 +302,15 @@ def _outages(resolved: Resolved, warn: Callable[[str], None], events: EventSink 
 async def _open_after_outage(
     resolved: Resolved, warn: Callable[[str], None], step: Callable[[], int], outages: Outages
 ) -> EnvironmentPool:
-    """Wait for an environment that this run has opened before. A new job waits only for a failed
-    connection, because its code may have changed. Raises ConfigError."""
+    """Start the environment's workers. If that fails in a run that has begun, wait and try again.
+
+    After a restart of the rollout role, the same code has worked before, so any error is taken for
+    an outage. At the first start of a job, the user may have edited the code, so only a failed
+    connection is waited for. A new run waits for nothing.
+
+    Raises:
+        ConfigError: The error is not one to wait for, or it has lasted for the job's time limit.
+    """
     with contextlib.closing(Call(outages, resolved.sections.environment.key, None)) as call:
         while True:
             call.begin()
@@ -261,8 +338,24 @@ async def open_scorer(
     images: Path | None = None,
     events: EventSink | None = None,
 ) -> AsyncIterator[Scorer]:
-    """Load `rl.reward` and `rl.filter`. A process may have only one scorer open at a time. Raises
-    ConfigError, OSError."""
+    """Load `rl.reward` and `rl.filter` for a job, and close them when the block ends.
+
+    A process may have only one scorer open at a time.
+
+    Args:
+        resolved: The job's configuration.
+        context: The argument for the constructors of the user's classes.
+        warn: Shows a warning to the user.
+        step: Returns the last committed step.
+        environment: The job's environment, whose workers compute some of the rewards.
+        epochs_per_step: The share of the data that one step uses, or 0 if that is unknown.
+        images: The folder with the data's images, if it has any.
+        events: Receives the outages of the rewards' services, as faults of the job.
+
+    Raises:
+        ConfigError: A reward or the filter cannot be loaded.
+        OSError: The records of calls and crashes in the run folder cannot be read or written.
+    """
     timeout_s = resolved.sections.rollout.request_timeout_s
     silence_s = BLOCKED_SHARE * resolved.sections.recovery.rank_silence_timeout_s
     limits = _failure_limits(resolved, step)
@@ -288,6 +381,7 @@ async def open_scorer(
             images=images,
         )
         stack.push_async_callback(rewards.close)
+        # Everything has opened, so the `finally` below takes over the closing, with a time limit.
         opened = stack.pop_all()
     try:
         error_reward = resolved.sections.environment.error_reward
@@ -296,12 +390,17 @@ async def open_scorer(
         try:
             async with asyncio.timeout(resolved.sections.rollout.cleanup_timeout):
                 await opened.aclose()
-        except Exception as e:
+        except Exception as e:  # An error in the user's close() must not fail a finished run.
             logger.exception("close() of the reward failed")
             warn(f"close() of rl.reward failed: {type(e).__name__}: {e}")
 
 
 def _failure_limits(resolved: Resolved, step: Callable[[], int]) -> FailureLimits:
+    """Compute on how many prompts the user's code may fail before the job stops.
+
+    Failed samples get error rewards and fill batches, so a short job could complete on them before
+    it reaches a limit. A limit that the user has not set therefore shrinks to the job's length.
+    """
     rl = resolved.sections.rl
     total_prompts = resolved.get("training.steps") * rl.groups_per_step
     initial = rl.max_reward_failures
@@ -327,6 +426,11 @@ def _failure_limits(resolved: Resolved, step: Callable[[], int]) -> FailureLimit
 
 
 def _load_history(resolved: Resolved, warn: Callable[[str], None]) -> PluginHistory:
+    """Load the run's record of how the user's code has failed, and add any new crashes to it.
+
+    If the previous rollout process died during a call of that code, the record gains that call's
+    prompt. The user is warned about each prompt that is dropped from now on for such crashes.
+    """
     rl, run = resolved.sections.rl, resolved.run_folder
     environment = [spec for _, spec in resolved.sections.environment.plugins]
     code = loading.fingerprint([*reward_specs(rl.reward), rl.filter, *environment])
@@ -350,6 +454,10 @@ async def _open_filter(
     limit: FailureLimit,
     stack: contextlib.AsyncExitStack,
 ) -> AsyncFilter:
+    """Load `rl.filter`, and return a function that calls it under the failure limit.
+
+    The filter runs in this process, or with `rl.isolate_rewards` in workers that `stack` closes.
+    """
     rl = resolved.sections.rl
     name = f"rl.filter = {rl.filter!r}"
     if rl.filter and rl.isolate_rewards:
