@@ -14,11 +14,12 @@ from torchtitan_rl_ft.events.log import EventList
 from torchtitan_rl_ft.job.resuming import Resume
 from torchtitan_rl_ft.journal.store import Journal, NewGroup
 from torchtitan_rl_ft.models.tiny import make_tiny_model, tiny_tokenizer
+from torchtitan_rl_ft.preflight.checks import check
 from torchtitan_rl_ft.rewards.weighted import open_rewards
 from torchtitan_rl_ft.rollout.plugins import open_source
 from torchtitan_rl_ft.rollout.protocols import PluginContext, Response
 
-from .releases import FOURTH, RELEASES, THIRD
+from .releases import FIFTH, FOURTH, RELEASES, THIRD
 
 DENSE, MOE = "qwen3_8b_math.toml", "qwen3_30b_a3b_math.toml"
 RELEASED = [file for release in RELEASES for file in release.configs if file.name in (DENSE, MOE)]
@@ -201,6 +202,26 @@ def test_a_run_cannot_change_between_the_two_readers(first, second, began_with):
     begin_run(job(DENSE, *first))
     with pytest.raises(ConfigError, match=f"the run was started with {began_with}"):
         Resume(job(DENSE, *second)).check()
+
+
+@pytest.mark.parametrize(
+    "keys",
+    [
+        "",
+        "--rl.updates_per_batch=1",
+        "--rollout.engines=0 --rollout.external_urls=http://127.0.0.1:1",
+        '--rollout.engine_args=["--speculative-algorithm","NGRAM"]',
+        '--rollout.groups=[{"name":"p","role":"prefill"},{"name":"d","role":"decode"}]',
+    ],
+)
+def test_routing_replay_refuses_no_run_or_option_of_the_released_recipe(keys):
+    begin_run(old := job(FIFTH.folder / "configs" / MOE, *keys.split()))
+    new = job(MOE, *keys.split())
+    assert new.get("rl.routing_replay") and not old.get("rl.routing_replay")
+    Resume(new).check(data="always")
+    assert frozen(new) == frozen(old)
+    without = job(MOE, *keys.split(), "--rl.routing_replay=false")
+    assert check(new).problems == check(without).problems
 
 
 @pytest.mark.parametrize("name", ["qwen3_gsm8k_1gpu.toml", "qwen3_4b_lora_1gpu.toml"])
