@@ -65,6 +65,7 @@ NEEDS_OTHER_MACHINES = {
 }
 # A program could notice these on one CPU, but none is recorded.
 NOT_PINNED = {
+    "`qwen3_30b_a3b_math.toml` turns on": "test_released_recipes.py resumes its runs and options.",
     "SIGHUP saves first": "The exit code stays, and tests/supervisor/test_hangups.py holds it.",
     "A sample that no longer fits": "Only time and the order of sums change. The exit code stays.",
     "An `XDG_STATE_HOME` that cannot": "No such job ran, and its exit code was a wrong result.",
