@@ -15,7 +15,6 @@ are 1, and an exit is found in under 2 s on average. The run takes 5 minutes, or
 
 from __future__ import annotations
 
-import json
 import statistics
 import sys
 import tempfile
@@ -29,7 +28,7 @@ from typing import Any
 from benchmarks import ROOT
 from benchmarks.common.live import turns
 from benchmarks.common.live.turns import FROZEN, KILLED, Turns
-from benchmarks.report import Aim, aims_json, finish, options
+from benchmarks.report import Aim, aims_json, finish, options, store
 from benchmarks.soak.watch import HANG_S
 
 from torchtitan_rl_ft.chaos.faults import slowed
@@ -213,7 +212,7 @@ def main() -> int:
     name = "detection_roles" if args.part == "roles" else "detection"
     aims = aims_of(trials, problems)
     stored = {**found, "trials": [asdict(t) for t in trials], "aims": aims_json(aims)}
-    (args.out or ROOT / f"benchmarks/results/{name}.json").write_text(json.dumps(stored, indent=1))
+    store(args.out or ROOT / f"benchmarks/results/{name}.json", stored)
     return finish(name, found, aims, verify=args.verify)
 
 

@@ -72,11 +72,12 @@ from typing import Any
 
 import psutil
 
+from benchmarks.common import provenance
 from benchmarks.common.live import kill_series, mixed, plots, tables
 from benchmarks.common.live.accounts import account, key_of
 from benchmarks.common.live.arms import ENGINES, GROUPS, LOADS, Arm, config_hash, plan
 from benchmarks.common.live.driver import ArmFailed, Disturbed, run
-from benchmarks.common.live.results import Results, commit_of
+from benchmarks.common.live.results import Results
 from benchmarks.common.live.trace import WINDOW_STEPS, TraceFault, draw
 from benchmarks.report import Aim, aims_json, finish, options
 
@@ -250,10 +251,11 @@ def main() -> int:
         all_roles=bool(args.only),
     )
     arms = wanted(planned, args.only)
+    origin = provenance.of_this_run()
     try:
         if not arms and not (kills and args.only == SERIES):
             raise ValueError(f"no arm's key has {args.only!r}")
-        results = Results(out, machine(), {a.load: a.steps for a in arms}, commit_of(ROOT))
+        results = Results(out, machine(), {a.load: a.steps for a in arms}, origin["commit"])
     except ValueError as e:
         print(f"ettr_live: error: {e}", file=sys.stderr)
         return 2
@@ -269,7 +271,7 @@ def main() -> int:
         print("\n".join(["not measured:", *failed]))
         aims["arms_that_failed"] = Aim(float(len(failed)), 0.0)
     if found or kills:
-        results.data["aims"] = aims_json(aims)
+        results.data |= {"aims": aims_json(aims), "provenance": origin}
         results.write()
     if found:
         plots.save(found, out.with_suffix(".png"))

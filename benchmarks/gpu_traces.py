@@ -17,7 +17,7 @@ import sys
 from typing import Any
 
 from benchmarks.report import Aim, finish, options
-from benchmarks.sections.gpu_traces import traces_table
+from benchmarks.sections.text import markdown_table
 
 from null_gpu.trace import GIB, Case, Trace, trace
 
@@ -67,6 +67,23 @@ def aims_of(jobs: dict[str, dict[str, Any]]) -> dict[str, Aim]:
         "cache_flushes": Aim(sum(job["cache_flushes"] for job in jobs.values()), 0),
         "guide_synchronizations": Aim(jobs["guide"]["synchronizations"], 499),
     }
+
+
+def traces_table(jobs: dict[str, dict[str, Any]]) -> str:
+    head = (
+        *("job", "GPU, GiB", "estimated", "traced", "micro-batches", "launches"),
+        *("synchronizations", "to the host, GB", "to the GPU", "pageable"),
+    )
+    rows = [
+        (
+            name,
+            *(f"{job[key]:.1f}" for key in ("gpu_gib", "estimated_gib", "traced_gib")),
+            *(f"{job[key]:,}" for key in ("micro_batches", "launches", "synchronizations")),
+            *(f"{job[key] / 1e9:.2f}" for key in ("to_host", "to_device", "pageable")),
+        )
+        for name, job in jobs.items()
+    ]
+    return markdown_table(head, rows)
 
 
 def main() -> int:

@@ -14,7 +14,6 @@ are killed in turn), or `semi`, two groups under DiLoCo.
 from __future__ import annotations
 
 import contextlib
-import json
 import os
 import statistics
 import sys
@@ -25,7 +24,7 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
-from benchmarks.report import Aim, aims_json, finish, options
+from benchmarks.report import Aim, aims_json, finish, options, store
 
 from job_run import COMMAND, SUPERVISOR, Job
 from phase_strike import POINTS, EventTail, strike
@@ -136,7 +135,7 @@ def measure(path: Path, layout: str, points: Sequence[str]) -> Iterator[Kill]:
 def write(path: Path, rows: list[list[Any]], aims: dict[str, Aim]) -> None:
     table = {"title": "Kills", "head": ["layout", "killed in", "step s", "added s"], "rows": rows}
     result = {"figures": LIMITS, "tables": [table], "aims": aims_json(aims)}
-    path.write_text(json.dumps(result, indent=1) + "\n")
+    store(path, result)
 
 
 def main() -> int:

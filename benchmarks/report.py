@@ -15,6 +15,8 @@ from pathlib import Path
 from statistics import fmean, stdev
 from typing import TYPE_CHECKING, Any
 
+from benchmarks.common import provenance
+
 if TYPE_CHECKING:
     from torchtitan_rl_ft.events.log import Event
 
@@ -83,6 +85,7 @@ def aims_json(aims: dict[str, Aim]) -> dict[str, dict[str, Any]]:
 
 def options(description: str | None, quick: str = "a short run") -> argparse.ArgumentParser:
     """A parser with the options that every benchmark has."""
+    provenance.of_this_run()
     parser = argparse.ArgumentParser(
         description=description, formatter_class=argparse.RawDescriptionHelpFormatter
     )
@@ -119,6 +122,12 @@ def also_written_to(path: Path | None) -> Generator[None]:
         path.write_text(text.getvalue())
 
 
+def store(path: Path, result: dict[str, Any]) -> None:
+    """Write a result file, with the provenance of this run."""
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_text(json.dumps(result | {"provenance": provenance.of_this_run()}, indent=1) + "\n")
+
+
 def finish(
     benchmark: str,
     figures: dict[str, Any],
@@ -135,8 +144,8 @@ def finish(
         spread = ", 95 % interval {:.4g} to {:.4g}".format(*aim.interval) if aim.interval else ""
         print(f"{verdict} {name}: {aim.value:.4g} (aim {sign} {aim.aim:g}{spread})")
     result = {"figures": figures, "aims": aims_json(aims)}
-    print(json.dumps({"benchmark": benchmark, **result}), flush=True)
+    line = {"benchmark": benchmark, **result, "provenance": provenance.of_this_run()}
+    print(json.dumps(line), flush=True)
     if out is not None:
-        out.parent.mkdir(parents=True, exist_ok=True)
-        out.write_text(json.dumps(result, indent=1) + "\n")
+        store(out, result)
     return 1 if verify and not all(a.met for a in aims.values()) else 0

@@ -18,12 +18,13 @@ from __future__ import annotations
 import sys
 import tempfile
 import time
+from collections.abc import Mapping
 from pathlib import Path
 
 from benchmarks import report
 from benchmarks.common.live import driver
 from benchmarks.fault_cost import jobs, step_parts
-from benchmarks.sections.step_profile import COLOCATED_ROWS, ROWS, parts_table
+from benchmarks.sections.text import markdown_table, mean_of
 
 from torchtitan_rl_ft.events.log import Event, read_events
 from torchtitan_rl_ft.run_folder import RunFolder
@@ -36,6 +37,13 @@ COLOCATED = (
     *("--rl.eval_prompts", "0", "--export.final", "false", "--recovery.disable_last_saving"),
 )
 ENDS = {"separate": step_parts.ENDS, "colocated": step_parts.COLOCATED_ENDS}
+ROWS = {name: (name,) for name in step_parts.ENDS} | {
+    "publish, load and sum": step_parts.MOVING,
+    "the same with the proof": step_parts.FIXED,
+}
+COLOCATED_ROWS = {name: (name,) for name in step_parts.COLOCATED_ENDS} | {
+    "the hand-over": step_parts.HAND_OVER
+}
 
 
 def run(arm: str, folder: Path, steps: int) -> list[Event]:
@@ -59,6 +67,19 @@ def aims(found: dict[str, dict[str, step_parts.Parts]]) -> dict[str, report.Aim]
         )
         judged["hand_over_ratio"] = report.Aim.ratio(now, before, 0.4)
     return judged
+
+
+def parts_table(
+    runs: Mapping[str, step_parts.Parts], sums: Mapping[str, tuple[str, ...]] = ROWS
+) -> str:
+    columns = {}
+    for run, parts in runs.items():
+        columns |= {f"{run}, s": (parts, ".2f"), f"{run}, %": (step_parts.percents(parts), ".1f")}
+    rows = [
+        (row, *(mean_of(step_parts.total(parts, names), form) for parts, form in columns.values()))
+        for row, names in sums.items()
+    ]
+    return markdown_table(("part of a step", *columns), rows)
 
 
 def main() -> int:

@@ -22,7 +22,6 @@ times as long as one, and the trainer stalls for at most half as long as with th
 from __future__ import annotations
 
 import itertools
-import json
 import math
 import statistics
 import sys
@@ -38,7 +37,7 @@ import torch
 
 from benchmarks.common.weight_paths import bare, crew, plot, references, servers
 from benchmarks.common.weight_paths.crew import Sample
-from benchmarks.report import Aim, aims_json, finish, options
+from benchmarks.report import Aim, aims_json, finish, options, store
 
 from torchtitan_rl_ft.config.sections.weights import WeightsSection
 from torchtitan_rl_ft.models.tiny import make_tiny_model
@@ -245,7 +244,7 @@ def main() -> int:
     figures: dict[str, Any] = {"stall": stalls, "left_out": left_out}
     if args.out is not None:
         found = {"figures": figures, "tables": [ratios(rows), table(rows)], "aims": aims_json(aims)}
-        args.out.write_text(json.dumps(found, indent=1) + "\n")
+        store(args.out, found)
         plot.save(rows, args.out.with_suffix(".png"))
     return finish("weight_sync", figures, aims, verify=args.verify)
 

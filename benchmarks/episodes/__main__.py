@@ -35,8 +35,8 @@ from functools import partial
 from benchmarks import report
 from benchmarks.common.learning import example_job, series
 from benchmarks.episodes import figures, lookup_runs, repeats
+from benchmarks.episodes.tables import tables
 from benchmarks.episodes.work import ROLES, ROLLOUT, WORKER
-from benchmarks.sections import episodes as section
 from benchmarks.versus_trl import install, trl_side
 from benchmarks.versus_trl.figures import OURS, TRL
 
@@ -73,7 +73,7 @@ def main() -> int:
             seeded = [*NO_EVALUATION.split(), *overrides, "--rl.seed", str(seed)]
             arms.measure(f"{LEARNING}/{seed}", partial(lookup_runs.with_kills, arguments=seeded))
 
-    print(*section.tables(arms.runs).values(), sep="\n\n")
+    print(*tables(arms.runs).values(), sep="\n\n")
     found = {"trl": install.PINS["trl"], "trl_ranks": args.trl_ranks, "overrides": overrides}
     aims = figures.aims(arms.runs)
     return report.finish("episodes", found | arms.figures(), aims, verify=args.verify, out=args.out)

@@ -18,8 +18,8 @@ import tempfile
 from pathlib import Path
 from typing import Any
 
+from benchmarks.common import provenance
 from benchmarks.common.learning import series
-from benchmarks.common.live.results import DIRTY, commit_of
 from benchmarks.lora import learning, state
 from benchmarks.report import Aim, finish
 
@@ -44,11 +44,12 @@ def main() -> int:
             parts = json.loads(args.out.read_bytes())["figures"]["parts"]
         except (ValueError, KeyError, TypeError):
             parser.error(f"--out {args.out} holds no result of this benchmark: name another file")
-    commit = commit_of(series.ROOT)
+    origin = provenance.of_this_run()
+    commit = origin["commit"]
     inputs = {"commit": commit, "quick": args.quick, "overrides": overrides}
     for name in args.parts:
         done = (inputs | {"problems": []}).items() <= parts.get(name, {}).items()
-        if args.resume and done and not commit.endswith(DIRTY):
+        if args.resume and done and not commit.endswith(provenance.DIRTY):
             continue
         print(f"{name}: running", flush=True)
         with contextlib.ExitStack() as stack:
@@ -58,6 +59,7 @@ def main() -> int:
                 parts[name] = inputs | state.measure(folder, overrides, args.quick)
             else:
                 parts[name] = inputs | learning.measure(folder, name, overrides, args.quick)
+        parts[name]["provenance"] = origin
         if args.out:
             args.out.parent.mkdir(parents=True, exist_ok=True)
             args.out.write_text(json.dumps({"figures": {"parts": parts}}) + "\n")

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
-from benchmarks.report import options
+from benchmarks.report import options, store
 
 
 class Turns:
@@ -52,6 +52,5 @@ class Turns:
         lines = [line | {"rounds": self.rounds} for line in lines]
         print(*map(json.dumps, lines), sep="\n")
         if self._out is not None:
-            self._out.parent.mkdir(parents=True, exist_ok=True)
-            self._out.write_text(json.dumps({"steps": lines}, indent=1) + "\n")
+            store(self._out, {"steps": lines})
         return 0

@@ -1,5 +1,6 @@
-"""The text of BENCHMARKS.md: for each benchmark, its method and main figures in words.
+"""The text of BENCHMARKS.md, with one module for each of its four questions.
 
-Every measured number comes from the result file. A section is a list of paragraphs and tables;
-pages.py adds the missed aims, the command, the commit and the hardware.
+A section is a function from result files to paragraphs and tables. Every measured number comes from
+those files, so write sentences that stay true however a measurement turns out. contents.py orders
+the sections, and pages.py adds the command, the commit and the hardware of each result.
 """

@@ -1,117 +1,92 @@
-"""The headlines and sections of the page, in order."""
+"""The questions of BENCHMARKS.md and their sections, in the order of the page."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import NamedTuple
 
-from benchmarks.sections import (
-    accuracy_under_faults,
-    bfloat16,
-    episodes,
-    ettr_live,
-    fault_cost,
-    faults,
-    gpu_traces,
-    install,
-    large_job,
-    lone_group,
-    lora,
-    mirror_speed,
-    overhead,
-    placement,
-    scale,
-    semi_sync,
-    silent_faults,
-    step_profile,
-    sync_vs_async,
-    trainer_recovery,
-    training,
-    trust_region,
-    versus_trl,
-    weights,
-)
+from benchmarks.sections import fault_table, faults, fit, learning, speed
 from benchmarks.sections.result import Result
 
-HEADLINES: dict[str, tuple[str, Callable[[Result], str]]] = {
-    "accuracy_under_faults": (
-        "Results under faults",
-        accuracy_under_faults.accuracy_under_faults_headline,
+
+class Section(NamedTuple):
+    """A heading of the page. `text` is called with the result files that `results` names."""
+
+    title: str
+    text: Callable[..., list[str]]
+    results: tuple[str, ...]
+
+
+class Question(NamedTuple):
+    """A chapter of the page. `answer` gives its row of the first table from the file `result`."""
+
+    title: str
+    answer: Callable[[Result], str]
+    result: str
+    sections: tuple[Section, ...]
+
+
+FAULTS = Question(
+    "What does a fault cost?",
+    faults.headline,
+    "ettr_mixed",
+    (
+        Section("Time lost to each fault", fault_table.time_lost, fault_table.RESULTS),
+        Section("Throughput under repeated faults", faults.throughput, ("ettr_mixed",)),
+        Section("Finding a hang", faults.hangs, ("detection",)),
+        Section("Wrong and slow parts", faults.wrong_and_slow_parts, ("silent_faults",)),
+        Section("Work that episodes repeat", faults.repeated_work, ("episodes",)),
+        Section("Faults in a job on 256 GPUs", faults.large_job, ("large_job_faults",)),
+        Section("Simulated clusters", faults.simulated_clusters, ("simulator",)),
     ),
-    "ettr_live": ("Throughput under kills", ettr_live.ettr_live_headline),
-    "ettr_mixed": ("Throughput under mixed faults", ettr_live.ettr_mixed_headline),
-    "replica_loss": ("A killed trainer group", faults.replica_loss_headline),
-    "lone_group": ("A kill of the only group", lone_group.lone_group_headline),
-    "host_loss": ("A lost host", faults.host_loss_headline),
-    "soak": ("Random faults", faults.soak_headline),
-    "silent_faults": ("Wrong and slow parts", silent_faults.silent_faults_headline),
-    "episodes": ("Episodes with tools", episodes.episodes_headline),
-    "versus_trl": ("Speed against TRL without vLLM", versus_trl.versus_trl_headline),
-    "train_throughput": ("Cost of fault tolerance", training.train_throughput_headline),
-    "overhead": ("Cost of the journal and monitoring", overhead.overhead_headline),
-}
-"""By result file: the title and the text of a row in the opening table. The text has no aim or
-verdict, and can follow "On PROCESSOR, "."""
+)
+SPEED = Question(
+    "How fast is a job?",
+    speed.headline,
+    "versus_trl",
+    (
+        Section("Speed against TRL", speed.versus_trl, ("versus_trl",)),
+        Section("Speed of episodes with tools", speed.episodes, ("episodes",)),
+        Section(
+            "What fault tolerance adds to a step",
+            speed.overhead,
+            ("train_throughput", "overhead", "silent_faults", "lone_group"),
+        ),
+        Section("Speed over a long run", speed.long_run, ("soak",)),
+        Section("Training over a slow link", speed.slow_link, ("semi_sync",)),
+        Section("A weight update of 235B parameters", speed.weight_update, ("large_job",)),
+    ),
+)
+FIT = Question(
+    "What fits?",
+    fit.headline,
+    "gpu_traces",
+    (
+        Section("GPU memory", fit.gpu_memory, ("gpu_traces",)),
+        Section("Heals and checkpoints with LoRA", fit.lora_state, ("lora",)),
+        Section("The load on the head", fit.head, ("real_size",)),
+        Section("Large data sets", fit.data_sets, ("data_loading",)),
+    ),
+)
+LEARNING = Question(
+    "Does it learn the same?",
+    learning.headline,
+    "accuracy_under_faults",
+    (
+        Section(
+            "With and without kills", learning.with_and_without_kills, ("accuracy_under_faults",)
+        ),
+        Section("Under random faults", learning.random_faults, ("soak",)),
+        Section("Async against sync", learning.async_against_sync, ("sync_vs_async",)),
+        Section("Learning with LoRA", learning.lora, ("lora",)),
+        Section("Learning to call a tool", learning.calling_a_tool, ("episodes",)),
+    ),
+)
 
-IN_README = "accuracy_under_faults", "ettr_mixed", "versus_trl"
-"""The headlines of the README's list."""
-
-COMMANDS = {
-    "ettr_mixed": "ettr_live --only mixed",
-    "large_job_export": "large_job --part export",
-    "large_job_faults": "real_size --part faults",
-    "lone_group": "fault_cost.lone_group",
-    "semi_sync": "semi_sync --pairs 3 --skip-plain",
-    "semi_sync_8bit": "semi_sync",
-    "train_throughput": "train_throughput --steps 20",
-    "versus_trl": "versus_trl --parts long short lora",
+QUESTIONS = FAULTS, SPEED, FIT, LEARNING
+IN_README = {
+    "Results under faults": LEARNING,
+    "Throughput under faults": FAULTS,
+    "Speed": SPEED,
 }
-"""What follows `python -m benchmarks.` for each stored result, if that is not just its name."""
-
-SECTIONS: dict[str, Callable[[Result], list[str]]] = {
-    section.__name__: section
-    for section in (
-        versus_trl.versus_trl,
-        accuracy_under_faults.accuracy_under_faults,
-        episodes.episodes,
-        sync_vs_async.sync_vs_async,
-        trust_region.trust_region,
-        lora.lora,
-        bfloat16.bfloat16,
-        fault_cost.fault_cost,
-        lone_group.lone_group,
-        step_profile.step_profile,
-        faults.replica_loss,
-        faults.host_loss,
-        trainer_recovery.trainer_recovery,
-        faults.engine_recovery,
-        faults.detection,
-        ettr_live.ettr_live,
-        ettr_live.ettr_mixed,
-        faults.soak,
-        silent_faults.silent_faults,
-        training.train_throughput,
-        overhead.overhead,
-        weights.weight_sync,
-        training.packed_rows,
-        semi_sync.semi_sync,
-        semi_sync.semi_sync_8bit,
-        training.loss_memory,
-        training.context_memory,
-        training.memory_estimate,
-        gpu_traces.gpu_traces,
-        weights.publish_latency,
-        weights.heal_speed,
-        mirror_speed.mirror_speed,
-        placement.placement,
-        placement.uneven_answers,
-        scale.real_size,
-        large_job.large_job,
-        large_job.large_job_faults,
-        large_job.large_job_export,
-        scale.data_loading,
-        scale.waiting_rewards,
-        scale.simulator,
-        install.install,
-    )
-}
-"""By result file, in the order of the page."""
+"""The README lists the answers to these questions, under these titles."""

@@ -1,92 +1,142 @@
-"""The README's table: each common fault, what the job does, and what that cost."""
+"""The time that each fault costs: the table of BENCHMARKS.md, and its short form in the README."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from statistics import fmean
 from typing import NamedTuple
 
 from benchmarks.common.live import mixed
 from benchmarks.common.live.turns import KILLED, NO_MEMORY
+from benchmarks.fault_cost.figures import DRIFT_STEPS
 from benchmarks.sections.result import Result
-from benchmarks.sections.text import span
+from benchmarks.sections.text import markdown_table, mean_of, span
 
-HEAD = "fault", "what the job does", "time lost"
+RESULTS = "ettr_mixed", "lone_group", "host_loss"
+"""The result files that the functions of this module take, in order."""
 
 
 class Row(NamedTuple):
+    """A kind of fault, the seconds that each trial lost, and the job's usual step."""
+
     fault: str
     response: str
-    result: str
-    """The name of the result file."""
-    costs_s: Callable[[Result], list[float]]
+    costs_s: list[float]
+    step_s: float
 
 
-def _in_turn(act: str, role: str = "") -> Callable[[Result], list[float]]:
-    return lambda r: [
-        mixed.lost_s(r.figures, window, mixed.FAULT_STEPS)
-        for window in (*r.figures["windows"], *r.figures.get("preemptions", ()))
-        if window["act"] == act and window["subject"].startswith(role)
+def rows(in_turn: Result, lone: Result, hosts: Result) -> list[Row]:
+    """Return the faults that were measured with the job's own recovery."""
+    f, recovery = in_turn.figures, hosts.figures["recovery"]
+    step_s, lone_step_s = fmean(mixed.reference_s(f)), lone.figures["step_s"]
+
+    def costs_s(act: str, role: str = "") -> list[float]:
+        return [
+            mixed.lost_s(f, window, mixed.FAULT_STEPS)
+            for window in (*f["windows"], *f["preemptions"])
+            if window["act"] == act and window["subject"].startswith(role)
+        ]
+
+    return [
+        Row(
+            "A trainer crashes",
+            "The [other replica groups](docs/guide/living-with-faults.md) finish the step",
+            costs_s(KILLED, "trainer"),
+            step_s,
+        ),
+        Row(
+            "The only trainer crashes",
+            "It restarts from a [snapshot in host memory](docs/reference/memory-snapshots.md)",
+            [kill["steps"] * lone_step_s for kill in lone.figures["kills"]],
+            lone_step_s,
+        ),
+        Row(
+            "An engine crashes",
+            "Another engine [continues its responses](docs/reference/sampling.md#partial-samples)",
+            costs_s(KILLED, "engine"),
+            step_s,
+        ),
+        Row(
+            "A trainer or engine hangs",
+            "The job [finds and restarts it](docs/reference/hangs.md)",
+            costs_s("blocks"),
+            step_s,
+        ),
+        Row(
+            "A trainer runs out of memory",
+            "It [waits, or halves its micro-batch](docs/reference/out-of-memory.md)",
+            costs_s(NO_MEMORY),
+            step_s,
+        ),
+        Row(
+            "The job is preempted",
+            "It saves, and [the same command resumes it](docs/guide/preemption.md)",
+            costs_s(mixed.PREEMPTED),
+            step_s,
+        ),
+        Row(
+            "A worker host is lost",
+            "On Ray, [its roles start elsewhere](docs/guide/several-hosts.md)",
+            [loss["stall_s"] for loss in recovery["losses"]],
+            recovery["step_s"],
+        ),
     ]
 
 
-ROWS = (
-    Row(
-        "A trainer crashes",
-        "The [other replica groups](docs/guide/living-with-faults.md) finish the step",
-        "ettr_mixed",
-        _in_turn(KILLED, "trainer"),
-    ),
-    Row(
-        "The only trainer crashes",
-        "It restarts from a [snapshot in host memory](docs/reference/memory-snapshots.md)",
-        "lone_group",
-        lambda r: [kill["steps"] * r.figures["step_s"] for kill in r.figures["kills"]],
-    ),
-    Row(
-        "An engine crashes",
-        "Another engine [continues its responses](docs/reference/sampling.md#partial-samples)",
-        "ettr_mixed",
-        _in_turn(KILLED, "engine"),
-    ),
-    Row(
-        "A trainer or engine hangs",
-        "The job [finds and restarts it](docs/reference/hangs.md)",
-        "ettr_mixed",
-        _in_turn("blocks"),
-    ),
-    Row(
-        "A trainer runs out of memory",
-        "It [waits, or halves its micro-batch](docs/reference/out-of-memory.md)",
-        "ettr_mixed",
-        _in_turn(NO_MEMORY),
-    ),
-    Row(
-        "The job is preempted",
-        "It saves, and [the same command resumes it](docs/guide/preemption.md)",
-        "ettr_mixed",
-        _in_turn(mixed.PREEMPTED),
-    ),
-    Row(
-        "A worker host is lost",
-        "On Ray, [its roles start elsewhere](docs/guide/several-hosts.md)",
-        "host_loss",
-        lambda r: [loss["stall_s"] for loss in r.figures["recovery"]["losses"]],
-    ),
-)
+def in_readme(in_turn: Result, lone: Result, hosts: Result) -> list[str]:
+    cells = [(row.fault, row.response, _lost(row)) for row in rows(in_turn, lone, hosts)]
+    f = in_turn.figures
+    steps_s = fmean(mixed.reference_s(f)), lone.figures["step_s"]
+    return [
+        markdown_table(("fault", "what the job does", "time lost"), cells),
+        f"""Each time is what a single fault [added to the next two or three
+        steps](BENCHMARKS.md#time-lost-to-each-fault), and is uncertain by several seconds. Over ten
+        steps, a crash, a hang or lack of memory cost up to {worst_s(in_turn):.0f} s, which includes
+        any checkpoint or lasting slowdown. The model is SmolLM2-135M, with steps of
+        {span(steps_s, ".0f")} s. For a lost host, the time is the stall of a job on a tiny
+        model.""",
+    ]
 
 
-def cells(row: Row, r: Result) -> tuple[str, str, str]:
-    if not (costs_s := row.costs_s(r)):
-        return row.fault, row.response, "not measured"
-    return row.fault, row.response, f"[{span(costs_s, 'z.0f')} s](BENCHMARKS.md#{row.result})"
+def worst_s(in_turn: Result) -> float:
+    """Return the most time that a job lost from one fault until the next."""
+    return max(mixed.lost_s(in_turn.figures, window) for window in in_turn.figures["windows"])
 
 
-def setting(in_turn: Result, lone: Result) -> str:
-    steps_s = fmean(mixed.reference_s(in_turn.figures)), lone.figures["step_s"]
-    worst_s = max(mixed.lost_s(in_turn.figures, window) for window in in_turn.figures["windows"])
-    return f"""Each time is what a single fault added to the next two or three steps, and is
-        uncertain by several seconds. Over ten steps, a crash, a hang or lack of memory cost up to
-        {worst_s:.0f} s, which includes any checkpoint or lasting slowdown.
-        The model is SmolLM2-135M, with steps of {span(steps_s, ".0f")} s. For a
-        lost host, the time is the stall of a job on a tiny model."""
+def time_lost(in_turn: Result, lone: Result, hosts: Result) -> list[str]:
+    cells = [
+        (row.fault, _lost(row), len(row.costs_s), f"{row.step_s:.1f} s")
+        for row in rows(in_turn, lone, hosts)
+    ]
+    calm_s = mixed.reference_s(in_turn.figures)
+    kills, rewind, lone_step_s = (lone.figures[key] for key in ("kills", "replay", "step_s"))
+    recovery, restart = hosts.figures["recovery"], hosts.figures["restart"]
+    return [
+        """When a part of a job fails, only that part restarts. The table shows how much longer the
+        job then takes. Its rows come from three jobs, which the paragraphs below describe.""",
+        markdown_table(("fault", "time lost", "trials", "usual step"), cells),
+        f"""**Crashes, hangs, lack of memory and preemption** strike a sync job on SmolLM2-135M with
+        two replica groups, two engines and the default time limits. A crash is a SIGKILL, and lack
+        of memory is an injected `torch.OutOfMemoryError`. The time lost is what the fault adds to
+        the next steps, at most {mixed.FAULT_STEPS}. Steps without faults already vary from
+        {span(calm_s, ".1f")} s, so each time is uncertain by several seconds, and can even be
+        negative. The preempted job gets SIGTERM, saves, and is started again at once.""",
+        f"""**The only trainer** is killed in different phases of a step, in a job with one replica
+        group. It restored a [memory snapshot](docs/reference/memory-snapshots.md) after
+        {sum(kill["restored"] is not None for kill in kills)} of {len(kills)} kills. The time lost
+        is what a kill adds to two steps, against a second job on the same samples: on average
+        {mean_of([kill["steps"] * lone_step_s for kill in kills], "z.0f")} s. If the two jobs differ
+        in speed by a tenth, that shifts by {DRIFT_STEPS * lone_step_s:.0f} s. Without snapshots, a
+        job rewinds to its last checkpoint: one kill after {rewind["after"]} unsaved steps costs
+        {rewind["steps"] * lone_step_s:.0f} s.""",
+        f"""**A worker host** of a Ray cluster loses power while the tiny model trains. The time
+        lost is the longest gap between two steps, minus a usual step. Restarting the whole job
+        instead costs {span((loss["stall_s"] for loss in restart["losses"]), ".0f")} s, which
+        includes {hosts.figures["detection_s"]:g} s to notice the loss, and no wait for a scheduler.
+        Recovery lost {recovery["samples"]["lost"]:,} of {recovery["samples"]["accepted"]:,}
+        samples. The hosts are Linux namespaces that share the cores, which slows down both a
+        recovery and a restart.""",
+    ]
+
+
+def _lost(row: Row) -> str:
+    return f"{span(row.costs_s, 'z.0f')} s" if row.costs_s else "not measured"

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import json
+import math
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
 
-from benchmarks.sections.text import number
+from benchmarks.sections.text import with_error
 
 
 @dataclass(frozen=True)
@@ -13,6 +16,20 @@ class Result:
     """The content of one result file."""
 
     data: dict[str, Any]
+
+    @classmethod
+    def read(cls, path: Path) -> Result:
+        """Read a JSON file, or the line of JSON in a text file. Raises ValueError or OSError."""
+        text = path.read_text()
+        if path.suffix == ".txt":
+            text = next((line for line in text.splitlines() if line.startswith("{")), "")
+        try:
+            found = json.loads(text)
+        except ValueError as e:
+            raise ValueError(f"{path} is not valid JSON: {e}") from None
+        if not isinstance(found, dict):
+            raise ValueError(f"{path} is not a JSON object")
+        return cls(found)
 
     @property
     def figures(self) -> dict[str, Any]:
@@ -23,31 +40,25 @@ class Result:
         return self.data.get("aims", {})
 
     def value(self, aim: str) -> float:
-        """The measured value of the aim whose name starts with `aim`."""
-        return next(a["value"] for name, a in self.aims.items() if name.startswith(aim))
+        """Return the measured value of the first aim whose name starts with `aim`."""
+        return self._aim(aim)["value"]
 
-    def verdict(self, aim: str, unit: str = "") -> str:
-        found = self.aims[aim]
-        interval = found.get("interval")
-        spread = "95 % interval {:.3g} to {:.3g}; ".format(*interval) if interval else ""
-        return f"{spread}aim: {number(found['aim'])}{unit}, {self.word(aim)}"
+    def estimate(self, aim: str, form: str) -> str:
+        """Format the measured value of an aim, with its 95 % interval if it has one."""
+        found = self._aim(aim)
+        low, high = found.get("interval", (-math.inf, math.inf))
+        return with_error(found["value"], (high - low) / 2, form)
 
-    def word(self, aim: str) -> str:
-        found = self.aims[aim]
-        return "undecided" if "undecided" in found else "met" if found["met"] else "**missed**"
+    def provenances(self) -> list[dict[str, str]]:
+        """Return the provenance of each run that went into the file.
 
-    def records(self, table: int) -> list[dict[str, Any]]:
-        found = self.data["tables"][table]
-        return [dict(zip(found["head"], row, strict=True)) for row in found["rows"]]
+        Some benchmarks add their parts to one file in separate runs. Each part then has its own.
+        """
+        parts = self.figures.get("parts")
+        return [run["provenance"] for run in (parts.values() if parts else [self.data])]
 
-    def commits(self) -> str:
-        """The commits that the file itself names. Its parts can run at different ones."""
-        if "commit" in self.data:
-            return self.data["commit"]
-        parts = self.data.get("parts") or self.figures.get("parts", {})
-        return ", ".join(sorted({part["commit"] for part in parts.values()}))
-
-    def transports(self) -> str:
-        """The weight transports that the jobs used, if recorded."""
-        jobs = [*self.data.get("arms", []), self.figures]
-        return ", ".join(sorted({job["transport"] for job in jobs if job.get("transport")}))
+    def _aim(self, start: str) -> dict[str, Any]:
+        for name, aim in self.aims.items():
+            if name.startswith(start):
+                return aim
+        raise KeyError(start)

@@ -28,8 +28,8 @@ import time
 from functools import partial
 from pathlib import Path
 
-from benchmarks import ROOT, report
-from benchmarks.common.live.results import commit_of
+from benchmarks import report
+from benchmarks.common import provenance
 from benchmarks.silent_faults import cases, faulty, figures, healthy
 
 PARTS = {
@@ -60,17 +60,18 @@ def main() -> int:
         complete = all(name in parts and not parts[name]["quick"] for name in PARTS)
         return figures.aims(parts, complete=complete)
 
+    this_run = provenance.of_this_run()
+    origin = {"commit": this_run["commit"], "quick": args.quick, "provenance": this_run}
     for name in dict.fromkeys(args.only or (QUICK if args.quick else PARTS)):
-        origin, began_s = {"commit": commit_of(ROOT), "quick": args.quick}, time.monotonic()
+        began_s = time.monotonic()
         with tempfile.TemporaryDirectory() as temp:
             part = PARTS[name](Path(args.folder or temp).resolve() / name, quick=args.quick)
         parts[name] = part | origin | {"seconds": round(time.monotonic() - began_s)}
         notes = *part["problems"], *part.get("false_verdicts", [])
         print(f"{name}: {parts[name]['seconds']} s", *notes, sep="\n  ", flush=True)
         if args.out:  # an interrupted run keeps its finished parts
-            args.out.parent.mkdir(parents=True, exist_ok=True)
             result = {"figures": {"parts": parts}, "aims": report.aims_json(aims())}
-            args.out.write_text(json.dumps(result, indent=1) + "\n")
+            report.store(args.out, result)
     print(figures.fault_table(parts), figures.healthy_table(parts), sep="\n\n")
     return report.finish("silent_faults", {"parts": parts}, aims(), verify=args.verify)
 

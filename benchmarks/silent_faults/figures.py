@@ -34,7 +34,7 @@ def fault_table(parts: Parts) -> str:
         "weakest found, permanent",
         "commits until found",
     )
-    return "\n".join(markdown_table(("fault", *head), table))
+    return markdown_table(("fault", *head), table)
 
 
 def _smallest(rows: list[dict[str, Any]]) -> str:
@@ -53,7 +53,7 @@ def healthy_table(parts: Parts) -> str:
         if "false_verdicts" in p
     ]
     head = "healthy job", "steps", "false verdicts", "repeated steps", "reward"
-    return "\n".join(markdown_table(head, rows))
+    return markdown_table(head, rows)
 
 
 def cost(steps: list[dict[str, float]]) -> Aim:

@@ -26,6 +26,7 @@ from typing import Any
 from rich.console import Console
 
 from benchmarks import ROOT
+from benchmarks.common import provenance
 from benchmarks.simulator import parameters as p
 from benchmarks.simulator import report, validation
 from benchmarks.simulator.estimate import Estimate
@@ -38,6 +39,7 @@ SCALE_STEP_S = p.HOURS_STEP_S
 
 
 def main() -> int:
+    provenance.of_this_run()
     parser = argparse.ArgumentParser(
         prog="python -m benchmarks.simulator",
         description=__doc__,

@@ -17,6 +17,7 @@ from matplotlib.axes import Axes  # noqa: E402
 from rich.console import Console  # noqa: E402
 from rich.table import Table  # noqa: E402
 
+from benchmarks.common import provenance
 from benchmarks.simulator.experiments import ScaleRow  # noqa: E402
 from benchmarks.simulator.job import Result  # noqa: E402
 from benchmarks.simulator.targets import Target, Verdict  # noqa: E402
@@ -165,6 +166,7 @@ def to_json(
             "scales": [asdict(r) for r in scales],
             "validation": [{**asdict(c), "points": c.points, "met": c.met} for c in validation],
         },
+        "provenance": provenance.of_this_run(),
     }
     return json.dumps(_finite(data), indent=1) + "\n"
 

@@ -17,14 +17,14 @@ import argparse
 import json
 import shutil
 import signal
-import subprocess
 import sys
 import tempfile
 import time
 from pathlib import Path
 from typing import Any
 
-from benchmarks import pages, report
+from benchmarks import report
+from benchmarks.common import provenance
 from benchmarks.sections.text import markdown_table
 from benchmarks.soak import growth, storm, summary
 from benchmarks.soak.combinations import plan
@@ -60,20 +60,10 @@ def save(path: Path, parts: Parts) -> None:
     write_atomic(path, json.dumps(found, indent=1).encode() + b"\n")
 
 
-def _commit() -> str:
-    def git(*words: str) -> str:
-        done = subprocess.run(["git", *words], cwd=pages.ROOT, capture_output=True, text=True)
-        return done.stdout.strip()
-
-    if not shutil.which("git") or not (commit := git("rev-parse", "--short", "HEAD")):
-        return "unknown"
-    return commit + ("-dirty" if git("status", "--porcelain", "*.py", "*.toml") else "")
-
-
 def _run(name: str, args: argparse.Namespace) -> dict[str, Any]:
     folder = Path(tempfile.mkdtemp(prefix=f"soak-{name}-")).resolve()
     print(f"{name}: running in {folder}", flush=True)
-    commit, began = _commit(), time.monotonic()
+    origin, began = provenance.of_this_run(), time.monotonic()
     if name == GROWTH:
         result = growth.run(folder, QUICK_STEPS if args.quick else STEPS)
     elif name in plan.NAMES:
@@ -82,7 +72,8 @@ def _run(name: str, args: argparse.Namespace) -> dict[str, Any]:
         result = running.run(plan.draw(args.seed)[name], folder)
     else:
         result = storm.run(SPECS[name], folder, args.seed, QUICK_FAULTS if args.quick else FAULTS)
-    result |= {"seed": args.seed, "commit": commit, "seconds": round(time.monotonic() - began)}
+    result |= {"seed": args.seed, "commit": origin["commit"], "provenance": origin}
+    result["seconds"] = round(time.monotonic() - began)
     for lines in result["problems"].values():
         lines[:] = [line.replace(f"{folder}/", "") for line in lines]
     missed = [text for text, a in summary.aims({name: result}, whole=False).items() if not a.met]
@@ -131,7 +122,7 @@ def main() -> int:
         if args.out:
             save(args.out, parts)
     for table in summary.tables(parts):
-        print("", table["title"], *markdown_table(table["head"], table["rows"]), "", sep="\n")
+        print("", table["title"], markdown_table(table["head"], table["rows"]), "", sep="\n")
     whole = not args.quick and parts.keys() >= set(PARTS)
     return report.finish("soak", parts, summary.aims(parts, whole=whole), verify=args.verify)
 

@@ -66,8 +66,15 @@ from benchmarks.common.learning import example_job, series
 from benchmarks.common.learning.record import Run
 from benchmarks.common.live.trace import TraceFault
 from benchmarks.fault_cost import step_parts
-from benchmarks.sections import versus_trl as section
-from benchmarks.versus_trl import figures, import_floor, install, loads, stock_kernels, trl_side
+from benchmarks.versus_trl import (
+    figures,
+    import_floor,
+    install,
+    loads,
+    stock_kernels,
+    tables,
+    trl_side,
+)
 from benchmarks.versus_trl.figures import CALM, KILLED, LEARNING, OURS, SIDES, SPEEDUPS, STOCK, TRL
 
 from torchtitan_rl_ft.events.log import read_events
@@ -111,9 +118,11 @@ def main() -> int:
             job = example_job.resolved(overrides)
             found["import_s"] = [import_floor.import_s(job, Path(scratch)) for _ in range(2)]
 
-    print(section.speed_table(arms.runs))
+    print(tables.speed_table(arms.runs))
+    if stock := figures.stock_speedup(arms.runs):
+        print(f"without our CPU kernels: {stock.value:.2f} ± {stock.error:.2f} times TRL's speed")
     if set(args.parts) & set(LEARNING):
-        print(section.time_table(arms.runs, args.target))
+        print(tables.time_table(arms.runs, args.target))
     aims = figures.aims(arms.runs, args.target)
     if args.quick:
         aims = {name: aims[name] for name in ("problems", "loads_with_unequal_work")}

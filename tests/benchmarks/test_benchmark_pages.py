@@ -1,32 +1,42 @@
 """BENCHMARKS.md and the README's figures say what the saved results say."""
 
+import json
+import os
 import re
 import shutil
+import subprocess
+import sys
 
 import pytest
 
-from benchmarks import pages
+from benchmarks import ROOT, pages
+from benchmarks.common import provenance
 from benchmarks.common.catalog import summaries
-from benchmarks.overhead import __main__ as overhead
+from benchmarks.common.live import mixed
 from benchmarks.report import Aim, finish, transport_of
-from benchmarks.sections.contents import HEADLINES, SECTIONS
 from benchmarks.sections.text import markdown_table
 from torchtitan_rl_ft.events.log import Event, Kind
+
+ELSEWHERE = {
+    "command": "python -m benchmarks.ettr_live --only mixed --steps 10",
+    "commit": "abc1234",
+    "date": "2030-01-02",
+    "hardware": "8 Other cores",
+}
 
 
 @pytest.fixture
 def results(tmp_path):
-    for name in ("overhead.json", "packed_rows.txt"):
-        shutil.copy(pages.RESULTS / name, tmp_path)
-    return tmp_path
+    return shutil.copytree(pages.RESULTS, tmp_path / "results")
 
 
-def rerun_overhead(results, percent):
-    step = {"step": 100, "seal": percent, "report": 0, "monitoring": 0, "rollout": 0}
-    step["engine_check"] = 0
-    found = overhead.figures([step, step], cores=2) | {"transport": "nixl"}
-    both = found | {"pretrained": found}
-    finish("overhead", both, overhead.aims_of(both), out=results / "overhead.json")
+def rerun_mixed(results, monkeypatch, problems=()):
+    """Store a result in which one killed trainer costs 25 s, as if from another machine."""
+    kill = {"subject": "trainer-0", "act": "is killed", "steps_s": [35] + [10] * 9}
+    found = {"calm_s": [[10, 10]] * 2, "windows": [kill], "preemptions": [], "problems": problems}
+    with monkeypatch.context() as patched:
+        patched.setattr(provenance, "of_this_run", lambda: ELSEWHERE)
+        finish("ettr_mixed", found, mixed.aims(found, timed=True), out=results / "ettr_mixed.json")
 
 
 def words(text):
@@ -36,80 +46,105 @@ def words(text):
 def test_the_pages_are_up_to_date():
     assert pages.PAGE.read_text() == pages.page(), "python -m benchmarks.pages"
     assert pages.README.read_text() == pages.readme(), "python -m benchmarks.pages"
-    assert "not recorded" not in pages.page() and "(unknown)" not in pages.page()
+
+
+def test_the_readme_has_every_fault_and_three_figures():
     faults, headlines = pages.README_BLOCK.findall(pages.readme())
-    assert faults.count("|\n") == 2 + 7 and headlines.count("* [") == 3
+    assert faults.count(" s |\n") == 7 and headlines.count("* [") == 3
 
 
-def test_the_opening_table_has_each_figure_once():
-    titles = [title for title, _ in HEADLINES.values()]
-    assert len(set(titles)) == len(titles)
+def test_the_pages_have_no_aims():
+    for text in (*pages.README_BLOCK.findall(pages.readme()), pages.page()):
+        assert not re.search(r"\b(aims?|missed|undecided)\b", text, re.IGNORECASE)
 
 
-def test_figures_and_verdicts_follow_the_results(results):
-    rerun_overhead(results, 12.34)
-    assert "12.3 ± 0.0 % of a step of SmolLM2-135M." in words(pages.page(results))
-    assert "12.3 % of a step (aim: 2 %, **missed**)" in words(pages.page(results))
-    assert "**Missed:** `added_percent` 12.3 (aim ≤2)" in pages.page(results)
-    assert "weight transport: nixl" in pages.page(results)
-
-    rerun_overhead(results, 1.5)
-    assert "1.5 % of a step (aim: 2 %, met)" in words(pages.page(results))
-    assert "`added_percent`" not in pages.page(results)
+def test_both_pages_follow_a_new_result(results, monkeypatch):
+    rerun_mixed(results, monkeypatch)
+    page, readme = words(pages.page(results)), words(pages.readme(results))
+    assert "| A trainer crashes | 25 s | 1 | 10.0 s |" in page
+    assert "finish the step | 25 s |" in readme
+    for text in (page, readme):
+        assert "keeps 80.0 % of its throughput" in text and "| not measured |" in text
 
 
-def test_only_a_changed_result_gets_the_new_commit(results):
-    pages.record_provenance(results, "old", "2 cores")
-    rerun_overhead(results, 1.5)
-    assert "overhead`, commit and hardware not recorded" in pages.page(results)
-
-    pages.record_provenance(results, "new", "8 cores")
-    assert "overhead`, commit new (unknown), 8 cores" in pages.page(results)
-    assert "packed_rows`, commit old (unknown), 2 cores" in pages.page(results)
-
-
-def test_each_row_of_the_table_names_the_processor_of_its_own_result(results):
-    shutil.copytree(pages.RESULTS, results, dirs_exist_ok=True)
-    (results / pages.PROVENANCE).unlink()
-    pages.record_provenance(results, "old", "2 AMD EPYC cores")
-    rerun_overhead(results, 1.5)
-    assert "| an unknown processor | [overhead](#overhead) |" in pages.page(results)
-
-    pages.record_provenance(results, "new", "2 Intel(R) Xeon(R) Processor @ 2.00GHz cores")
-    assert "| Intel Xeon 2.00 GHz | [overhead](#overhead) |" in pages.page(results)
-    assert "| AMD EPYC | [host_loss](#host_loss) |" in pages.page(results)
-    readme = words(pages.readme(results))
-    assert "#ettr_mixed). On AMD EPYC, a job" in readme and "on two AMD EPYC cores" in readme
+def test_a_result_is_credited_to_the_run_that_measured_it(results, monkeypatch):
+    others = [line for line in pages.page().splitlines() if "results/host_loss.json" in line]
+    rerun_mixed(results, monkeypatch)
+    page = pages.page(results)
+    assert f"`{ELSEWHERE['command']}`, commit abc1234 (2030-01-02), 8 Other cores," in page
+    assert others and all(line in page for line in others)
+    assert "or 8 Other cores" in words(pages.readme(results))
 
 
-def test_headline_figures_have_no_aims():
-    for text in (*pages.README_BLOCK.findall(pages.readme()), pages.page().partition("##")[0]):
-        assert not re.search(r"\b(aim|met|missed|undecided)\b", text)
+def test_each_part_of_a_result_keeps_its_own_provenance(results):
+    stored = json.loads((results / "lora.json").read_text())
+    earlier = stored["figures"]["parts"]["float32"]["provenance"]["commit"]
+    stored["figures"]["parts"]["state"]["provenance"] = ELSEWHERE
+    (results / "lora.json").write_text(json.dumps(stored))
+    line = next(x for x in pages.page(results).splitlines() if "results/lora.json" in x)
+    assert all(word in line for word in (earlier, "abc1234", "8 Other cores"))
 
 
-def test_a_result_without_a_section_is_linked(results):
-    (results / "other.txt").write_text("22 faults\n")
-    assert "[other.txt](benchmarks/results/other.txt)" in pages.page(results)
+def test_a_result_with_problems_is_marked(results, monkeypatch):
+    rerun_mixed(results, monkeypatch, problems=["engine-0 was healthy"])
+    assert "ettr_mixed.json), **its jobs had 1 problem**" in pages.page(results)
+
+
+def test_a_benchmark_records_its_own_run(tmp_path):
+    out = tmp_path / "result.json"
+    (tmp_path / "probe.py").write_text(
+        "from benchmarks import report\n"
+        "args = report.options('').parse_args()\n"
+        "report.finish('probe', {'x': 1}, {}, out=args.out)\n"
+    )
+    command = [sys.executable, tmp_path / "probe.py", "--out", out, "--quick"]
+    printed = subprocess.check_output(command, env=os.environ | {"PYTHONPATH": str(ROOT)})
+    stored = json.loads(out.read_text())
+    assert stored["figures"] == {"x": 1}
+    assert stored["provenance"] == json.loads(printed)["provenance"]
+    assert stored["provenance"]["command"] == "python probe.py --quick"
+    assert stored["provenance"]["commit"] == provenance.commit_of(ROOT)
+
+
+@pytest.mark.parametrize(
+    ("given", "recorded"),
+    [
+        ("--seeds 0 1 --out /a/b.json --verify", "--seeds 0 1"),
+        ("--out=b.json --keep --only sync-2", "--only sync-2"),
+        ("--data.path /a/b.csv --rl.reward=/a/c.py:f", "--data.path b.csv --rl.reward=c.py:f"),
+        ("--model.hf_assets_path org/model", "--model.hf_assets_path org/model"),
+    ],
+)
+def test_the_recorded_command_has_what_changes_the_result(given, recorded):
+    command = provenance.command_of(["-m", "benchmarks.x", *given.split()])
+    assert command == f"python -m benchmarks.x {recorded}"
+
+
+def test_the_hardware_is_named_briefly():
+    xeon = "processor\t: 0\nmodel name\t: Intel(R) Xeon(R) Processor @ 2.00GHz\n"
+    assert provenance.hardware_of(xeon, 2) == "2 Intel Xeon 2.00 GHz cores"
+    assert provenance.hardware_of("", 4) == "4 CPU cores"
 
 
 @pytest.mark.parametrize(
     ("text", "problem"), [('{"figures": {', "is not valid JSON"), ("{}", "lacks a figure")]
 )
-def test_a_damaged_file_is_named(tmp_path, text, problem):
-    (tmp_path / "host_loss.json").write_text(text)
+def test_a_damaged_file_is_named(results, text, problem):
+    (results / "host_loss.json").write_text(text)
     with pytest.raises(ValueError, match=rf"host_loss\.json {problem}"):
-        pages.page(tmp_path)
+        pages.page(results)
 
 
-def test_every_benchmark_with_results_has_a_section_with_its_command():
-    commands = [line.split("`")[1] for line in pages.page().splitlines() if "[results]" in line]
-    assert "python -m benchmarks.overhead" in commands
-    assert {c.split()[2].removeprefix("benchmarks.") for c in commands} <= summaries().keys()
-    for path in pages.RESULTS.iterdir():
-        scripts = (f"{path.stem}.py", f"{path.stem}/__main__.py")
-        if any((pages.ROOT / "benchmarks" / script).exists() for script in scripts):
-            assert path.stem in SECTIONS
-            assert any(path.stem in command for command in commands), path.name
+def test_a_missing_file_is_named(results):
+    (results / "host_loss.json").unlink()
+    with pytest.raises(ValueError, match="no result named host_loss"):
+        pages.page(results)
+
+
+def test_every_section_has_a_command_that_exists():
+    for section in pages.page().partition("## Running")[0].split("\n### ")[1:]:
+        names = re.findall(r"`python -m benchmarks\.([\w.]+).*\[result\]", section)
+        assert names and set(names) <= summaries().keys(), section
 
 
 def test_an_interval_that_includes_the_aim_decides_nothing():
@@ -120,7 +155,7 @@ def test_an_interval_that_includes_the_aim_decides_nothing():
 
 
 def test_a_table_escapes_its_separator():
-    assert markdown_table(["name"], [["a|b"]])[-1] == "| a\\|b |"
+    assert markdown_table(["name"], [["a|b"]]).splitlines()[-1] == "| a\\|b |"
 
 
 def test_the_transport_is_that_of_the_last_policy():

@@ -152,7 +152,7 @@ def test_the_seed_fixes_the_faults_and_every_deed_comes():
     assert sorted(f"{f.kind} {f.target}" for _, f in drawn(1)) == sorted(spec.deeds)
 
 
-def test_the_page_shows_a_leak_and_an_incomplete_soak(tmp_path):
+def test_the_file_shows_a_leak_and_an_incomplete_soak(tmp_path):
     samples = [
         {"step": step, **{m: {"rollout": step / 10} for m in (*growth.MEASURES, "cpu_s")}}
         for step in range(20, 5001, 20)
@@ -168,10 +168,11 @@ def test_the_page_shows_a_leak_and_an_incomplete_soak(tmp_path):
     assert load(tmp_path / "soak.json") == {"growth": part}
     (table,) = json.loads((tmp_path / "soak.json").read_text())["tables"]
     assert ["descriptors", "rollout", "46", "496", "450", "100"] in table["rows"]
-    missed = " ".join(pages.page(tmp_path).partition("**Missed:**")[2].split())
-    assert "`most descriptors added by a role, step 500 to 5000` 450 (aim ≤4)" in missed
-    assert "`faults that hit` 0 (aim ≥300)" in missed
-    assert "step time ratio" not in missed
+    aims = json.loads((tmp_path / "soak.json").read_text())["aims"]
+    missed = {name: aim["value"] for name, aim in aims.items() if not aim["met"]}
+    assert missed["most descriptors added by a role, step 500 to 5000"] == 450
+    assert missed["faults that hit"] == 0
+    assert "step time ratio, step 500 to 5000" in aims.keys() - missed.keys()
 
 
 def test_results_of_another_benchmark_are_refused():

@@ -3,12 +3,13 @@
 import msgspec
 import pytest
 
-from benchmarks import pages, report
+from benchmarks import report
 from benchmarks.common.learning import example_job
 from benchmarks.common.learning.record import Kill, Loss, Repeat, Run, Step
 from benchmarks.episodes import figures, lookup_runs, repeats
+from benchmarks.episodes.tables import tables
 from benchmarks.episodes.work import Work
-from benchmarks.sections.episodes import _findings, episodes_headline
+from benchmarks.sections import speed
 from benchmarks.sections.result import Result
 from benchmarks.versus_trl.trl_side import Setup
 from torchtitan_rl_ft.rollout.serving_client import sample_seed
@@ -66,35 +67,35 @@ def stepped(*times, calls=0.9):
     return run(Step(i, at_s, 48, 9600, 960, calls=calls) for i, at_s in enumerate(times, 1))
 
 
-def page(results, runs):
-    found = {"trl": "1.20.0", "trl_ranks": 2, "overrides": [], "runs": msgspec.to_builtins(runs)}
-    report.finish("episodes", found, figures.aims(runs), out=results / "episodes.json")
-    return " ".join(pages.page(results).split())
+def missed(runs):
+    return {name: aim.value for name, aim in figures.aims(runs).items() if not aim.met}
 
 
 @pytest.mark.parametrize(
-    ("percents", "verdict"), [((1, 2, 3), "met"), ((1, 4), "undecided"), ((7, 8, 9), "**missed**")]
+    ("percents", "verdict"), [((1, 2, 3), "met   "), ((1, 4), "undecided"), ((7, 8, 9), "MISSED")]
 )
-def test_the_verdict_follows_the_interval_of_the_kills(tmp_path, capsys, percents, verdict):
-    text = page(tmp_path, {"repeats/resume": killed(*percents), "repeats/replay": killed(90)})
-    assert f"aim: 5 %, {verdict})" in text
-    assert "| replay | rollout | 1 | 32 | 90.0 | 0.0 | 100 and 100 |" in text
-    assert ("undecided rollout" in capsys.readouterr().out) == (verdict == "undecided")
+def test_the_verdict_follows_the_interval_of_the_kills(capsys, percents, verdict):
+    runs = {"repeats/resume": killed(*percents), "repeats/replay": killed(90)}
+    report.finish("episodes", {}, figures.aims(runs))
+    assert f"{verdict} rollout_repeats_tokens_percent" in capsys.readouterr().out
+    assert "| replay | rollout | 1 | 32 | 90.0 | 0.0 | 100 and 100 |" in tables(runs)["repeats"]
 
 
-def test_a_trainer_whose_episodes_call_no_tool_is_a_miss(tmp_path):
+def test_a_trainer_whose_episodes_call_no_tool_is_a_miss():
     runs = {"speed/ours": stepped(90, 100, 110), "speed/trl": stepped(40, 60, 100, calls=0)}
-    text = page(tmp_path, runs)
-    assert "3.0 times as fast" in text and "**Missed:** `calls_per_episode` 0" in text
+    assert missed(runs) == {"calls_per_episode": 0}
+    found = {"trl": "1.20.0", "runs": msgspec.to_builtins(runs)}
+    result = Result({"figures": found, "aims": report.aims_json(figures.aims(runs))})
+    assert "trains 3.0 ± 12.7 times as fast" in " ".join(speed.episodes(result)[0].split())
 
 
-def test_the_worst_seed_decides_and_every_seed_is_shown(tmp_path):
+def test_the_worst_seed_decides_and_every_seed_is_shown():
     runs = {"untrained": run(scores={"correct": 50})}
     runs["learning/0"] = run(kills=4, scores={"correct": 98})
     runs["learning/1"] = run(kills=3, scores={"correct": 86})
-    assert "**Missed:** `gain_points` 36 (aim ≥40); `kills_that_missed` 1" in page(tmp_path, runs)
-    text = page(tmp_path, runs | {"learning/2": run()})
-    assert "not scored" in text and "(aim: 85 %, **missed**)" in text
+    assert missed(runs) == {"gain_points": 36, "kills_that_missed": 1}
+    runs["learning/2"] = run()
+    assert "not scored" in tables(runs)["learning"] and "accuracy_percent" in missed(runs)
 
 
 def test_the_slow_job_has_the_seeds_that_the_log_is_read_with(tmp_path):
@@ -109,13 +110,3 @@ def test_trl_gets_the_limits_of_the_job(tmp_path):
     assert config["max_tool_calling_iterations"] == 2
     assert config["generation_kwargs"] == {"max_new_tokens": 20}
     assert config["max_completion_length"] == job.get("rollout.max_response_tokens")
-
-
-def test_the_largest_share_and_the_worst_verdict_are_reported():
-    aims = {
-        "rollout_repeats_tokens_percent": report.Aim(3.4, 5, error=0.5),
-        "serving_repeats_tokens_percent": report.Aim(1.5, 5, error=4.5),
-    }
-    result = Result({"figures": {"runs": {}}, "aims": report.aims_json(aims)})
-    headline = " ".join(episodes_headline(result).split())
-    assert "up to 3.4 %" in headline and _findings(result)["repeats"][1] == "aim: 5 %, undecided"

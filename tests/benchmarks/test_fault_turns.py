@@ -2,11 +2,10 @@
 
 import pytest
 
-from benchmarks import detection, pages
+from benchmarks import detection
 from benchmarks.common.live import mixed, turns
 from benchmarks.detection import Trial
-from benchmarks.report import finish
-from benchmarks.sections import fault_table
+from benchmarks.sections import fault_table, faults
 from benchmarks.sections.result import Result
 
 COST = "hangs/max_cost_above_a_step_s"
@@ -33,26 +32,28 @@ def test_ten_steps_bear_the_whole_loss(steps_s):
     assert kept.value == pytest.approx(80) and not kept.met
 
 
-def test_the_page_shows_the_mixed_arm(tmp_path):
-    found = figures([35] + [10] * 9, [12.5] * 10)
-    finish("ettr_mixed", found, mixed.aims(found, timed=True), out=tmp_path / "ettr_mixed.json")
-    page = " ".join(pages.page(tmp_path).split())
-    assert "keeps 80.0 %" in page and "| trainer-0 blocks | - | 7.5 | 10 | 25.0 | 12.5 |" in page
+def test_the_page_shows_the_throughput_and_the_worst_fault():
+    text = " ".join(faults.throughput(Result(figures([45] + [10] * 9, [11.5] * 10))))
+    assert "keeps 80.0 ±" in text and "lost 35 s" in text
 
 
-def test_each_row_of_the_readme_has_the_cost_of_its_own_fault():
+def test_each_row_of_the_table_has_the_cost_of_its_own_fault():
     found = figures()
     for i, (subject, act) in enumerate(mixed.FAULTS, 1):
         steps_s = [10, 10, 10 + i, 25]  # the last one has a checkpoint
         found["windows"].append({"subject": subject, "act": act, "steps_s": steps_s})
     found["preemptions"] = [{"subject": "job", "act": mixed.PREEMPTED, "steps_s": [60, 10]}]
-    rows = [row for row in fault_table.ROWS if row.result == "ettr_mixed"]
-    assert {row.fault: row.costs_s(Result(found)) for row in rows} == {
-        "A trainer crashes": [1],
-        "An engine crashes": [4],
-        "A trainer or engine hangs": [2, 5],
-        "A trainer runs out of memory": [3, 6],
-        "The job is preempted": [50],
+    lone = {"step_s": 20, "kills": [{"steps": 0.5}, {"steps": 1}]}
+    hosts = {"recovery": {"step_s": 2, "losses": [{"stall_s": 7}]}}
+    rows = fault_table.rows(Result(found), Result(lone), Result(hosts))
+    assert {row.fault: (row.costs_s, row.step_s) for row in rows} == {
+        "A trainer crashes": ([1], 10),
+        "The only trainer crashes": ([10, 20], 20),
+        "An engine crashes": ([4], 10),
+        "A trainer or engine hangs": ([2, 5], 10),
+        "A trainer runs out of memory": ([3, 6], 10),
+        "The job is preempted": ([50], 10),
+        "A worker host is lost": ([7], 2),
     }
 
 

@@ -1,7 +1,6 @@
-"""The install benchmark gives both arms the same start, and its page shows their ratio."""
+"""The install benchmark gives both arms the same start, and judges their ratio."""
 
-from benchmarks import install, pages
-from benchmarks.report import finish
+from benchmarks import install
 
 
 def test_a_trial_keeps_pips_sources_but_no_cache_or_environment(tmp_path, monkeypatch):
@@ -11,13 +10,10 @@ def test_a_trial_keeps_pips_sources_but_no_cache_or_environment(tmp_path, monkey
     assert kept == ["PIP_FIND_LINKS"]
 
 
-def test_the_page_shows_the_ratio_within_pairs(tmp_path):
+def test_the_ratio_is_taken_within_pairs():
     trials = {
         arm: [{"install_s": 50, "first_step_s": s, "received_gb": 5} for s in seconds]
         for arm, seconds in {"make": (100, 200), "pip": (400, 800)}.items()
     }
-    figures = {"trials": trials, "local_sources": 1}
-    finish("install", figures, install.aims_of(trials), out=tmp_path / "install.json")
-    page = " ".join(pages.page(tmp_path).split())
-    assert "in 0.25 of the time" in page and "(2 pairs of trials; aim: 0.5, met)" in page
-    assert "local disk" in page and "`python -m benchmarks.install`" in page
+    ratio = install.aims_of(trials)["make_over_pip"]
+    assert (ratio.value, ratio.error) == (0.25, 0) and ratio.met

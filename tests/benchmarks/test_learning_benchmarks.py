@@ -1,16 +1,17 @@
 """The comparisons with TRL and under faults, without their jobs."""
 
-import json
 import runpy
 
 import msgspec
 import pytest
 
-from benchmarks import pages, report
+from benchmarks import report
 from benchmarks.accuracy_under_faults import comparison, kills, plot
 from benchmarks.common.learning import example_job, series
 from benchmarks.common.learning.record import Difference, Evaluation, Kill, Run, Step, stored_runs
-from benchmarks.versus_trl import figures, install, loads, trl_side
+from benchmarks.sections import learning, speed
+from benchmarks.sections.result import Result
+from benchmarks.versus_trl import figures, install, loads, tables, trl_side
 from torchtitan_rl_ft.chaos import plan
 
 
@@ -37,10 +38,14 @@ def missed(aims):
     return {name for name, aim in aims.items() if not aim.met}
 
 
-def page(results, name, found, runs, aims):
-    found |= {"runs": msgspec.to_builtins(runs)}
-    report.finish(name, found, aims, out=results / f"{name}.json")
-    return " ".join(pages.page(results).split())
+def stored(folder, found, runs, aims):
+    path = folder / "result.json"
+    report.finish("test", found | {"runs": msgspec.to_builtins(runs)}, aims, out=path)
+    return Result.read(path)
+
+
+def words(*blocks):
+    return " ".join(" ".join(blocks).split())
 
 
 @pytest.mark.parametrize("steps", [3, 9, 20])
@@ -74,13 +79,13 @@ def test_a_kill_that_missed_and_a_finding_are_misses():
 def test_the_accuracy_section_and_plot_follow_from_the_file(tmp_path):
     runs = pairs(Difference(48, 0, 0.0), Difference(48, 5, 0.25))
     found = {"arguments": ["--training.steps", "3"], "prompts": 100}
-    text = page(tmp_path, "accuracy_under_faults", found, runs, comparison.aims(runs))
+    result = stored(tmp_path, found, runs, comparison.aims(runs))
+    text = words(learning.headline(result), *learning.with_and_without_kills(result))
     assert "changes 5 of SmolLM2-135M's 96 samples" in text and "from 9 % to 90 to 91 %" in text
-    assert "differ by up to 2.5e-01 of the update" in text and "**Missed:**" in text
-    assert "| 1 | 5 of 48 | 0.25 | 0 | 99 % after 70 s | 91 % after 70 s |" in text
+    assert "differ by up to 2.5e-01 of the update" in text
+    assert "| 1 | 7 | 5 of 48 | 0.25 | 0 | 99 % | 91 % |" in text
 
-    stored = json.loads((tmp_path / "accuracy_under_faults.json").read_text())
-    plot.save(stored_runs(stored["figures"]), tmp_path / "plot.png")
+    plot.save(stored_runs(result.figures), tmp_path / "plot.png")
     assert (tmp_path / "plot.png").read_bytes().startswith(b"\x89PNG")
 
 
@@ -92,9 +97,18 @@ def test_throughput_leaves_out_the_start_and_the_warm_up_step():
 def test_start_time_and_stock_kernels_are_reported(tmp_path):
     runs = {"long/ours": stepped(4.0), "long/trl": stepped(8.0), "long_stock/ours": stepped(5.0)}
     found = {"trl": "1.20.0", "trl_ranks": 2, "target": 0.6, "overrides": []}
-    text = page(tmp_path, "versus_trl", found, runs, figures.aims(runs, 0.6))
-    assert "1.60 ± 0.00 times without our CPU kernels" in text and "starts in 60 s" in text
-    assert "| start time | 1.00 (aim: 1, undecided) |" in text and "seconds to" not in text
+    result = stored(tmp_path, found, runs, figures.aims(runs, 0.6))
+    text = words(speed.headline(result), *speed.versus_trl(result))
+    assert "starts in 60 s" in text and "ours takes 1.00 times as long" in text
+    assert "| `long`: 16 answers of 64 tokens | 2.00 ± 0.00 | 4.0 ± 0.0 | 8.0 ± 0.0 |" in text
+    assert figures.stock_speedup(runs).value == pytest.approx(1.6)
+    assert "| long_stock | this project | 3.20 |" in tables.speed_table(runs)
+
+
+def test_the_page_says_if_the_two_sides_did_unequal_work(tmp_path):
+    runs = {"long/ours": stepped(4.0), "long/trl": stepped(8.0, answer_tokens=20)}
+    result = stored(tmp_path, {"trl": "1.20.0", "trl_ranks": 2}, runs, figures.aims(runs, 0.6))
+    assert "unequal work in `long`" in words(*speed.versus_trl(result))
 
 
 def test_the_long_load_must_be_long_and_kills_must_precede_the_target():
@@ -107,13 +121,12 @@ def test_the_long_load_must_be_long_and_kills_must_precede_the_target():
     }
 
 
-def test_the_trl_section_reports_a_miss_and_a_target_that_was_not_reached(tmp_path):
+def test_a_miss_and_a_target_that_was_not_reached_are_reported():
     runs = {"short/ours": stepped(4.0), "short/trl": stepped(6.0)}
     runs |= {"kills/ours": learned(9, 70, 90, killed=2), "kills/trl": learned(9, 40, killed=2)}
-    found = {"trl": "1.20.0", "trl_ranks": 2, "target": 0.6, "overrides": []}
-    text = page(tmp_path, "versus_trl", found, runs, figures.aims(runs, 0.6))
-    assert "1.50 ± 0.00 times as fast on short answers (one run each)." in text
-    assert "| samples/s on short answers | 1.50 (aim: 2, **missed**) |" in text
+    speedup = figures.aims(runs, 0.6)["short_speedup"]
+    assert speedup.value == pytest.approx(1.5) and not speedup.met
+    text = tables.time_table(runs, 0.6)
     assert "| this project | 2 | 70 | 3 | 70 % |" in text
     assert "| TRL | 2 | not reached in 70 | 3 | 40 % |" in text
 

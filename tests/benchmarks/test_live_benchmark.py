@@ -11,15 +11,14 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks import ettr_live, pages
+from benchmarks import ettr_live
 from benchmarks.common.live import kill_series, plots, tables
 from benchmarks.common.live.accounts import key_of
 from benchmarks.common.live.arms import LOADS, Arm, config_hash, plan
 from benchmarks.common.live.driver import Disturbed, Exits, Job, _first_exit
-from benchmarks.common.live.results import Results, commit_of
+from benchmarks.common.live.results import Results
 from benchmarks.common.live.trace import TraceFault, draw
-from benchmarks.sections.ettr_live import ettr_live_headline
-from benchmarks.sections.result import Result
+from benchmarks.common.provenance import commit_of
 from torchtitan_rl_ft.chaos.plan import FaultKind, When, parse
 from torchtitan_rl_ft.events.log import EventLog, Kind
 from torchtitan_rl_ft.run_folder import ProcessId
@@ -331,8 +330,7 @@ def test_throughput_is_a_share_of_the_same_seed_per_held_slot(tmp_path):
     assert (calm.kept_per_slot, restart.kept_per_slot) == pytest.approx((1.0, 0.5))
     kept = tables.aims(rows)["throughput_kept_percent"]
     assert kept.value == pytest.approx(90.0) and not kept.met
-    headline = " ".join(ettr_live_headline(Result({"arms": arms})).split())
-    assert "keeps 90.0 ±" in headline and kept.undecided and "keeps 50.0 %" in headline
+    assert kept.undecided
     assert all(len(tables.cells(row)) == len(tables.HEAD) for row in rows)
     plots.save(rows, tmp_path / "live.png")
     assert (tmp_path / "live.png").stat().st_size > 10_000
@@ -364,11 +362,13 @@ def test_each_kill_is_one_trial_whatever_the_drift(tmp_path, monkeypatch):
     monkeypatch.setattr(ettr_live.signal, "signal", lambda *_: None)
     monkeypatch.setattr(sys, "argv", ["ettr_live", "--verify", "--out", str(out)])
     assert ettr_live.main() == 0 and len(json.loads(out.read_text())["arms"]) == 3
-    text = " ".join(pages.page(tmp_path).split())
-    assert "keeps 97.6 ± 0.3 %" in text and "16 kills)" in text and "aim: 96 %, met" in text
-    assert "| any | 16 | 0.25 ± 0.03 |" in text
-    assert "costs 0.05 steps above its floor" in text
-    assert "| optimizer | 0.20 | 0.00 | 0.20 |" in text and "| reduce | 0.30 | 0.40 |" in text
+    stored = json.loads(out.read_text())
+    kept, above = (stored["aims"][n] for n in ("throughput_kept_percent", "steps_above_floor"))
+    assert kept["interval"] == pytest.approx([97.3, 97.8], abs=0.05) and kept["met"]
+    assert list(map(tables.steps_lost, stored["kills"])) == pytest.approx([0.2, 0.3] * 8)
+    assert list(map(tables.floor_of, stored["kills"])) == pytest.approx([0, 0.4] * 8)
+    assert above["value"] == pytest.approx(0.05)
+    assert stored["provenance"]["commit"] == stored["commit"]
 
 
 def test_a_phase_is_divided_among_the_steps_that_it_spans():

@@ -5,9 +5,6 @@ from types import SimpleNamespace
 import pytest
 
 from benchmarks.fault_cost.lone_group import aims, compare
-from benchmarks.report import aims_json
-from benchmarks.sections.lone_group import lone_group
-from benchmarks.sections.result import Result
 from torchtitan_rl_ft.events.log import Kind
 
 
@@ -39,8 +36,7 @@ def test_a_kill_is_charged_against_the_job_that_replays_later():
     assert (kill["phase"], kill["restored"]) == ("waiting_for_batch", 2)
     assert (kill["steps"], kill["restart_s"]) == pytest.approx((0.4, 4))
     assert found["snapshot_percent"] == pytest.approx([2])
-    text = " ".join(lone_group(Result({"figures": found, "aims": aims_json(aims(found))})))
-    assert all(cost in " ".join(text.split()) for cost in ("costs 0.40", "costs 2.5"))
+    assert found["replay"] == {"after": 4, "steps": pytest.approx(2.5)}
 
 
 @pytest.mark.parametrize(("extra_s", "undecided"), [(4, False), (8, True), (12, True), (20, False)])

@@ -6,7 +6,7 @@ import sys
 import httpx
 import pytest
 
-from benchmarks import pages, train_throughput
+from benchmarks import train_throughput
 from benchmarks.overhead import __main__ as overhead
 from benchmarks.overhead.__main__ import figures, receiving
 
@@ -43,8 +43,7 @@ def test_a_quick_run_leaves_the_results_alone(tmp_path, monkeypatch, capsys):
     monkeypatch.setattr(sys, "argv", ["overhead", "--quick", "--verify"])
     assert overhead.main() == 0 and not full.exists()
     assert json.loads(quick.read_text())["aims"] == {}
-    quick.rename(quick.with_name("overhead.json"))
-    assert "| SmolLM2-135M | 2 | 2,000 | 30 | 20 | 10 | 40 | 200 |" in pages.page(quick.parent)
+    assert json.loads(quick.read_text())["figures"]["pretrained"]["steps_s"] == [STEP] * 2
 
     monkeypatch.setattr(sys, "argv", ["overhead", "--verify"])
     assert overhead.main() == 1 and "MISSED added_percent" in capsys.readouterr().out

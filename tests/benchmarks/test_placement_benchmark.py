@@ -8,14 +8,12 @@ from dataclasses import replace
 import pytest
 from simulation.virtual_loop import VirtualLoop
 
-from benchmarks import pages
 from benchmarks.placement import __main__ as placement
 from benchmarks.placement.arms import ARMS, run
 from benchmarks.placement.costs import Costs
 from benchmarks.placement.engine import ModelledEngine
 from benchmarks.placement.loads import JOBS, LENGTHS, LONG
 from benchmarks.placement.steps import TROUBLES
-from benchmarks.report import finish
 from torchtitan_rl_ft.engines.client import EngineRefused, EngineUnreachable
 from torchtitan_rl_ft.engines.samples import Draft, Leg
 
@@ -123,14 +121,11 @@ def test_a_small_job_gets_its_tokens_under_every_trouble(job, arm, monkeypatch):
         assert outcome.seconds > 0.99 * (outcome.bound_s or 0) and 0 < outcome.idle_share < 1
 
 
-def test_the_page_shows_the_result_and_its_missed_aims(tmp_path):
+def test_a_router_that_gains_too_little_misses_its_aim():
     trials = {}
     for job, lengths, arm in [(j, x, a) for j in JOBS for x in LENGTHS for a in ARMS]:
         for step in placement.steps_of(job, lengths, arm):
             fields = {"seconds": [110 if arm == "after" else 165] * 2, "bound_s": [100] * 2}
             trials.setdefault(f"{job}/{lengths}/{step}", {})[arm] = fields
-    figures = {"before": "abc", "seeds": 2, "trials": trials}
-    finish("placement", figures, placement.aims_of(trials), out=tmp_path / "placement.json")
-    page = pages.page(tmp_path)
-    assert "The engines are a model" in page and "| late | 165.0 | 165.0 | 110.0 | 100.0 |" in page
-    assert "**Missed:** `8B_64gpus/speedup` 1.5 (aim ≥1.7)." in page
+    missed = {name: aim.value for name, aim in placement.aims_of(trials).items() if not aim.met}
+    assert missed == {"8B_64gpus/speedup": 1.5}

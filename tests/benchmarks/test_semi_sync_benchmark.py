@@ -4,9 +4,6 @@ from types import SimpleNamespace
 
 import pytest
 
-from benchmarks.report import aims_json
-from benchmarks.sections.result import Result
-from benchmarks.sections.semi_sync import semi_sync
 from benchmarks.semi_sync import figures, jobs
 from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.events.log import Kind
@@ -42,10 +39,7 @@ def test_the_aims_compare_time_per_sample():
     fast, slow, plain = [window(10, 1)] * 2, [window(9, 6)] * 2, [window(2, 8, samples=1)] * 2
     aims = figures.soundness(slow) | figures.speed(fast, slow, plain)
     assert [aim.value for aim in aims.values()] == pytest.approx([0, 0, 0.8, 0.75, 3])
-    found = {"model": "M", "mbit_per_s": 1, "inner_steps": 4, "arms": {"a": figures.summary(slow)}}
-    assert (
-        "| exchange, s | 6.0 |" in semi_sync(Result({"figures": found, "aims": aims_json(aims)}))[1]
-    )
+    assert figures.summary(slow)["parts_s"]["exchange"] == pytest.approx(6)
 
 
 @pytest.mark.parametrize("method", jobs.METHODS)

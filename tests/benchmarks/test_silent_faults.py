@@ -5,8 +5,10 @@ import asyncio
 
 import pytest
 
-from benchmarks import ROOT, pages
+from benchmarks import ROOT
 from benchmarks.report import finish
+from benchmarks.sections import faults
+from benchmarks.sections.result import Result
 from benchmarks.silent_faults import cases, figures, timing
 from torchtitan_rl_ft.chaos.plan import parse_action
 from torchtitan_rl_ft.events import types as ev
@@ -49,8 +51,10 @@ def test_the_page_shows_the_smallest_strength_that_was_always_found_and_each_mis
     missed = [name for name, aim in aims.items() if not aim.met]
     assert missed == ["exports_that_differ", "false_verdicts", "healthy_steps", "checks_percent"]
     finish("silent_faults", {"parts": parts}, aims, out=tmp_path / "silent_faults.json")
-    assert "| gradient times | 1 of 1 | 10000 | 100, not 30 |  | 0 |" in pages.page(tmp_path)
-    assert "2.00 %" in pages.page(tmp_path)
+    text = " ".join(faults.wrong_and_slow_parts(Result.read(tmp_path / "silent_faults.json")))
+    assert "| gradient times | 1 of 1 | 10000 | 100, not 30 |  | 0 |" in text
+    assert "**differ** from" in text and "1 false alarm." in text
+    assert aims["checks_percent"].value == pytest.approx(2)
 
 
 @pytest.mark.parametrize("module", timing.CHECKS)

@@ -3,7 +3,7 @@
 from types import SimpleNamespace
 
 from benchmarks.fault_cost import step_parts
-from benchmarks.sections.step_profile import parts_table
+from benchmarks.step_profile import parts_table
 
 STEP = [
     (4, "install", "", 2000),

@@ -14,10 +14,9 @@ from typing import Any
 
 import msgspec
 
-from benchmarks import ROOT
+from benchmarks.common import provenance
 from benchmarks.common.learning.example_job import PRETRAINED, resolved
 from benchmarks.common.learning.record import Run, stored_runs
-from benchmarks.common.live.results import commit_of
 
 from torchtitan_rl_ft.config.errors import ConfigError
 
@@ -26,6 +25,7 @@ SELECTORS = {"verify", "out", "resume", "folder", "parts", "sides", "seeds", "re
 
 
 def parser(description: str | None) -> argparse.ArgumentParser:
+    provenance.of_this_run()
     found = argparse.ArgumentParser(
         description=description,
         formatter_class=argparse.RawDescriptionHelpFormatter,
@@ -70,7 +70,7 @@ class Series:
         self.extra: dict[str, Any] = {}
         """Further figures that arms add. `--resume` keeps them with the runs."""
         options = sorted((k, v) for k, v in vars(args).items() if k not in SELECTORS)
-        inputs = json.dumps([commit_of(ROOT), options, arguments], default=str)
+        inputs = json.dumps([provenance.of_this_run()["commit"], options, arguments], default=str)
         self._inputs = hashlib.sha256(inputs.encode()).hexdigest()[:16]
         if args.resume:
             stored = json.loads(args.out.read_bytes())["figures"]

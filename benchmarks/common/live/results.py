@@ -3,29 +3,14 @@
 from __future__ import annotations
 
 import json
-import subprocess
 from pathlib import Path
 from typing import Any
+
+from benchmarks.common.provenance import DIRTY
 
 from torchtitan_rl_ft.files import write_atomic
 
 FORMAT = 1
-DIRTY = "-dirty"
-
-
-def commit_of(tree: Path) -> str:
-    """The commit that is checked out, with DIRTY appended if the files may differ from it. Results
-    and the pages that are generated from them do not count."""
-
-    def git(*words: str) -> str:
-        command = ["git", "-C", str(tree), *words]
-        return subprocess.run(command, capture_output=True, text=True, check=True).stdout.strip()
-
-    try:
-        changes = git("status", "--porcelain", "--", ".", ":!benchmarks/results", ":!*.md")
-        return git("rev-parse", "--short", "HEAD") + (DIRTY if changes else "")
-    except (OSError, subprocess.CalledProcessError):
-        return f"unknown{DIRTY}"
 
 
 class Results:

@@ -158,12 +158,6 @@ def floor_of(kill: Saved) -> float:
     return floor_steps(kill["phase"], (before_s + after_s) / 2 / usual_step_s(kill))
 
 
-def steps_lost_in(kill: Saved, phases: Iterable[str]) -> float:
-    """The part of `steps_lost` that the survivor spent in these phases."""
-    times = (kill["survivor_s"][phase] for phase in phases if phase in kill["survivor_s"])
-    return sum(s - (t[0] + t[-1]) / 2 for t in times for s in t[1:-1]) / usual_step_s(kill)
-
-
 def kept_percent(kills: Sequence[Saved]) -> Aim:
     """With one such kill in every ten steps. The error is propagated to first order."""
     windows = [WINDOW_STEPS + steps_lost(kill) for kill in kills]

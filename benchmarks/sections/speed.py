@@ -1,0 +1,209 @@
+"""The sections of "How fast is a job?"."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from statistics import fmean
+
+from benchmarks.common.learning.record import Run, stored_runs
+from benchmarks.episodes.tables import tables
+from benchmarks.fault_cost import step_parts
+from benchmarks.sections.result import Result
+from benchmarks.sections.text import count, markdown_table, mean_of, span, with_error
+from benchmarks.versus_trl import figures
+
+LOADS = {"long": "on long answers", "short": "on short answers", "lora": "with LoRA"}
+"""The loads of versus_trl that the page shows."""
+
+
+def _pairs(r: Result) -> dict[str, tuple[Run, Run]]:
+    """Return our run and TRL's for each of LOADS that was measured."""
+    both = figures.pairs(stored_runs(r.figures))
+    found = {load: both[load] for load in LOADS if load in both}
+    if not found:
+        raise KeyError(f"a pair of runs of {' or '.join(LOADS)}")
+    return found
+
+
+def _speedup(ours: Run, trl: Run) -> str:
+    ratio = figures.speedup(ours, trl)
+    return with_error(ratio.value, ratio.error, ".2f")
+
+
+def headline(r: Result) -> str:
+    both = _pairs(r)
+    speedups = ", ".join(
+        f"{_speedup(*pair)} times as fast {LOADS[load]}" for load, pair in both.items()
+    )
+    ours_s = fmean(figures.start_s(ours) for ours, _ in both.values())
+    trl_s = fmean(figures.start_s(trl) for _, trl in both.values())
+    memory = span((ours.peak_gb / trl.peak_gb for ours, trl in both.values()), ".1f")
+    return f"""Compared with TRL without vLLM, SmolLM2-135M trains {speedups} (one run
+        each). A job starts in {ours_s:.0f} s against TRL's {trl_s:.0f} s, and needs {memory} times
+        as much memory. Any lead over TRL depends on the processor."""
+
+
+def versus_trl(r: Result) -> list[str]:
+    f, both = r.figures, _pairs(r)
+    rows = []
+    for load, pair in both.items():
+        step = pair[0].steps[-1]
+        rows.append(
+            (
+                f"`{load}`: {step.samples} answers of {step.answer_tokens // step.samples} tokens",
+                _speedup(*pair),
+                *(mean_of(run.step_times(), ".1f") for run in pair),
+                " / ".join(f"{figures.start_s(run):.0f}" for run in pair),
+                " / ".join(f"{run.peak_gb:.1f}" for run in pair),
+            )
+        )
+    head = (
+        *("load", "speed: ours / TRL", "our step, s", "TRL's step, s"),
+        *("start, s: ours / TRL", "peak GB: ours / TRL"),
+    )
+    lengths = "Every answer of a load has the same length on both sides."
+    if unequal := figures.unequal_loads(stored_runs(f)):
+        lengths = f"**The two sides did unequal work in `{'`, `'.join(unequal)}`.**"
+    start = f"""A start lasts from the launch to the end of the first step, minus a usual step. Over
+        the loads, ours takes {r.estimate("start_ratio", ".2f")} times as long as TRL's."""
+    if imports_s := f.get("import_s"):
+        start += f" Importing SGLang alone takes {fmean(imports_s):.0f} s."
+    return [
+        f"""`smollm2_135m.toml`, with its journal and fault tolerance, runs against the GRPOTrainer
+        of TRL {f["trl"]} without vLLM. Both have the same model, prompts, reward, batch, optimizer,
+        precision and cores. {lengths} TRL has {count(f["trl_ranks"], "rank")}, and the fastest CPU
+        settings that we found in single timings; `--help` lists them. `lora` trains an adapter of
+        rank 16 in the layout of one GPU: our one trainer takes turns with one engine, and TRL has
+        one rank.""",
+        markdown_table(head, rows),
+        f"""Each side ran once, and a ratio of speeds varies by about 0.1 between runs. {start}""",
+        *_parts_of_a_step(r),
+        """**These ratios do not predict a GPU's.** We compute a prompt once per group and TRL once
+        per sample, which matters most with short answers. On a CPU, TRL also applies the output
+        layer to prompt positions, which it avoids on GPUs. And it uses torch's default kernels,
+        while our engines have their own.""",
+    ]
+
+
+def _parts_of_a_step(r: Result) -> list[str]:
+    """Return a table of where the time of our steps goes, if the result has that."""
+    rows = []
+    for load in LOADS:
+        if parts := r.figures.get(f"{load}_parts_s"):
+            training = "forward and backward", "clip and vote", "optimizer", "train"
+            rest = [name for name in parts if name not in ("generate", *training)]
+            shares = (_percent(parts, names) for names in (["generate"], training, rest))
+            rows.append((f"`{load}`", *shares))
+    text = """The next table divides our step, in percent. The rest mostly publishes, loads and
+        verifies the weights, and sums the gradients. That work does not grow with the batch, so it
+        weighs most in a short step."""
+    return (
+        [text, markdown_table(("load", "generation", "training", "the rest"), rows)] if rows else []
+    )
+
+
+def _percent(parts: step_parts.Parts, names: Collection[str]) -> str:
+    return mean_of(step_parts.total(step_parts.percents(parts), names), ".1f")
+
+
+def episodes(r: Result) -> list[str]:
+    return [
+        f"""`examples/lookup` teaches SmolLM2-135M to call a tool, and trains
+        {r.estimate("speedup", ".1f")} times as fast as in TRL {r.figures["trl"]} without vLLM. Both
+        have the same prompts, tool, reward, batch, limits, optimizer, precision and cores. Tokens,
+        calls and reward are means per episode. An episode is skipped if its advantage is 0.""",
+        tables(stored_runs(r.figures))["speed"],
+        """The task favours us: most of an episode is a prompt that all episodes share. We compute
+        it once per packed row, and TRL once per episode. TRL also generates a second reply in full
+        before it cuts it to the episode's limit. This ratio does not predict a GPU's either.""",
+    ]
+
+
+def overhead(torchft: Result, journal: Result, checks: Result, lone: Result) -> list[str]:
+    calls, real, tiny = torchft.figures, journal.figures["pretrained"], journal.figures
+    checked_s = [step["step"] for step in checks.figures["parts"]["smollm2"]["cost"]]
+    rows = [
+        (
+            "agreeing on a step, through torchft and the ledger",
+            mean_of(calls["large/percents"], ".1f"),
+            calls["large/plain_ms"] / 1000,
+        ),
+        (
+            "waits for the journal, and all monitoring",
+            mean_of(real["percents"], ".1f"),
+            fmean(step["step"] for step in real["steps_s"]),
+        ),
+        (
+            "checks for wrong and slow parts",
+            checks.estimate("checks_percent", ".1f"),
+            fmean(checked_s),
+        ),
+        (
+            "the memory snapshot, in a job with one replica group",
+            mean_of(lone.figures["snapshot_percent"], ".1f"),
+            lone.figures["step_s"],
+        ),
+    ]
+    return [
+        """These costs arise in every step, even without a fault. Each row comes from a different
+        job, so the rows do not add up.""",
+        markdown_table(
+            ("cost", "% of a step", "step"), [(*row[:2], f"{row[2]:.1f} s") for row in rows]
+        ),
+        f"""The step of the first row is only the tiny model's training pass and optimizer, in one
+        replica group. That cost hardly depends on the length of a step: to one of
+        {calls["small/plain_ms"]:.0f} ms, it adds {mean_of(calls["small/percents"], ".0f")} %. The
+        other rows are whole steps of SmolLM2-135M.""",
+        f"""The second row leaves out the journal's writes during generation, which no timer
+        separates from the other work of the rollout role. With all of that role's CPU time, the
+        cost is {mean_of(real["percents_with_rollout"], ".1f")} %. For many short samples of the
+        tiny model, the two figures are {mean_of(tiny["percents"], ".1f")} and
+        {mean_of(tiny["percents_with_rollout"], ".1f")} %. The engines do not wait for a snapshot,
+        but here they share its cores. A job's first two snapshots allocate the memory, and take up
+        to {max(lone.figures["allocating_percent"]):.0f} % of a step.""",
+    ]
+
+
+def long_run(r: Result) -> list[str]:
+    early, late = r.figures["parts"]["growth"]["marks"]
+    disk_mb = sum(late["disk_mb"].values()) - sum(early["disk_mb"].values())
+    return [
+        f"""At step {late["step"]:,} of a job without faults, a step takes
+        {r.estimate("step time ratio", ".2f")} times as long as at step {early["step"]:,}. A role's
+        memory changes by at most {100 * (r.value("largest memory ratio") - 1):+.0f} %, and the
+        job's files by {disk_mb:+.0f} MB. Each of the two measurements covers only 100 steps, so a
+        change in the machine's speed would also appear as a slowdown."""
+    ]
+
+
+def slow_link(r: Result) -> list[str]:
+    f = r.figures
+    slow = f["arms"]["DiLoCo, slow link"]
+    return [
+        f"""{f["model"]} trains [semi-synchronously](docs/reference/semi_sync.md) on two hosts, with
+        {f["bits"]}-bit DiLoCo and {f["inner_steps"]} inner steps. Each exchange moves
+        {slow["link_bytes"] / 1e6:,.0f} MB in both directions together. On a link of
+        {f["mbit_per_s"]} Mbit/s, the job has {r.estimate("kept", ".2f")} times its throughput on an
+        unlimited link ({count(len(slow["windows"]), "exchange")} at each speed). That figure
+        includes the noise of generation and training, so it can exceed 1. If those are counted as
+        equally long at both speeds, it is {r.estimate("kept_at_equal_compute", ".2f")}.""",
+        """The hosts are namespaces of one machine, and the link adds no latency. A slow processor
+        hides much of the exchange: faster devices need a faster link, or more inner steps.""",
+    ]
+
+
+def weight_update(r: Result) -> list[str]:
+    rates = {name: f"{value / 1e9:g}" for name, value in r.figures["rates"].items()}
+    return [
+        f"""In `qwen3_235b_a22b_math.toml`, 64 ranks on 8 nodes publish 470 GB to four engines on 16
+        other nodes. One update takes about {r.value("update_s"):.0f} s, of which only
+        {r.estimate("control_s", ".1f")} s are **measured**: the CPU time in which the real trainer,
+        serving role and weight servers arrange the transfers. The rest is **calculated**, and no
+        weights move. A node with engines needs {r.value("calculated_shared_memory_gb"):.0f} GB of
+        shared memory.""",
+        f"""The calculation assumes {r.figures["rates"]["PORTS"]} RDMA ports of {rates["PORT"]} GB/s
+        for each node, {rates["HASH"]} GB/s for each of eight hashing threads, and
+        {rates["RANK_COPY"]} GB/s between shared memory and each GPU. `weights.ucx_devices` must
+        name all ports; the default is TCP. A job's first two updates take minutes, because they
+        allocate and register the buffers.""",
+    ]
