@@ -3,6 +3,10 @@
 The supervisor starts trainer roles as forks of it. A role with one rank becomes that rank, and a
 larger group forks its ranks in turn. The server is not a role: nothing waits for it to recover.
 On Ray, each place has its own server.
+
+Imports are most of a small trainer's start. With a tiny model, a forked replacement committed its
+first step 0.6 s after the kill, and a new process after 9 s
+(`python -m benchmarks.trainer_recovery`).
 """
 
 from __future__ import annotations
