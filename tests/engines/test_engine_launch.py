@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import json
-import os
 from pathlib import Path
 
 import pytest
@@ -238,27 +236,6 @@ def test_model_folders_that_cannot_be_served_are_named(tmp_path: Path) -> None:
     ):
         (model / file).unlink()
         assert message in (check_model_folder(model) or "")
-
-
-@pytest.mark.parametrize(
-    "argv", [["--model-path", "{}"], ["--model-path={}"], ["--model={}"], ["--x", "y"]]
-)
-def test_only_the_needed_model_family_is_imported(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, argv: list[str]
-) -> None:
-    monkeypatch.delenv("SGLANG_DISABLED_MODEL_ARCHS", raising=False)
-    config = {"architectures": ["AlphaForCausalLM"]}
-    (tmp_path / "config.json").write_text(json.dumps(config))
-    models = tmp_path / "lib" / sglang_cpu.MODEL_MODULES
-    models.mkdir(parents=True)
-    (models / "alpha.py").write_text("class AlphaForCausalLM(Base):\n")
-    (models / "beta.py").write_text("class BetaForCausalLM(Base):\n")
-    (models / "gamma.py").write_text("class AlphaForCausalLMLong(Base):\n")
-    monkeypatch.syspath_prepend(str(tmp_path / "lib"))
-    sglang_cpu._load_only_needed_model([word.format(tmp_path) for word in argv])
-    disabled = os.environ.get("SGLANG_DISABLED_MODEL_ARCHS")
-    monkeypatch.delenv("SGLANG_DISABLED_MODEL_ARCHS", raising=False)
-    assert disabled == (None if argv[0] == "--x" else "beta,gamma")
 
 
 def test_devices_of_a_slot_are_those_that_its_engine_computes_on(tmp_path: Path) -> None:

@@ -27,10 +27,8 @@ Importing this module changes nothing and needs no torch; `main` does the work.
 from __future__ import annotations
 
 import contextlib
-import gc
 import importlib
 import itertools
-import json
 import mmap
 import multiprocessing
 import os
@@ -39,19 +37,31 @@ import tempfile
 import types
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 from typing import Any
 
 if __package__:
     from torchtitan_rl_ft.platform import sglang_images, sglang_nixl, sglang_smolvlm
     from torchtitan_rl_ft.platform.patching import patch
     from torchtitan_rl_ft.platform.sglang_modules import module_with
-    from torchtitan_rl_ft.platform.sglang_server import naming_untested_sglang, serve
+    from torchtitan_rl_ft.platform.sglang_served_model import (
+        architectures,
+        import_only_served_model,
+    )
+    from torchtitan_rl_ft.platform.sglang_server import (
+        begin_fast_imports,
+        end_fast_imports,
+        naming_untested_sglang,
+        serve,
+    )
 else:  # run by path, by an interpreter that may lack this package
     import sglang_nixl  # type: ignore[import-not-found]
     from patching import patch  # type: ignore[import-not-found]
     from sglang_modules import module_with  # type: ignore[import-not-found]
-    from sglang_server import naming_untested_sglang, serve  # type: ignore[import-not-found]
+    from sglang_served_model import (  # type: ignore[import-not-found]
+        architectures,
+        import_only_served_model,
+    )
+    from sglang_server import begin_fast_imports, end_fast_imports, naming_untested_sglang, serve  # type: ignore[import-not-found]
 
 MADV_FREE = 8  # conda's Python lacks this name
 
@@ -85,8 +95,6 @@ ARGUMENTS = (
 DECODE_ARGUMENTS = ("--disaggregation-decode-retraction-backup=cpu_tensor",)
 """By default, a decode engine keeps retracted requests in pinned memory, which needs CUDA."""
 
-MODEL_MODULES = "sglang/srt/models"
-
 SERVER_MODULES = (
     "sglang.srt.entrypoints.http_server",
     "sglang.srt.managers.detokenizer_manager",
@@ -110,7 +118,7 @@ def main(argv: Sequence[str]) -> None:
     if SERVER_MODULES[0] not in sys.modules:  # a fork of sglang_fork_server.py has them
         begin_imports()
         finish_imports(argv)
-    for architecture in _architectures(argv)[:1]:
+    for architecture in architectures(argv)[:1]:
         argv = [*_families().adapt(architecture), *argv]
     _release_weights(keep="--enable-weights-cpu-backup" in argv)
     sglang_nixl.adapt_to_cpu()
@@ -119,7 +127,7 @@ def main(argv: Sequence[str]) -> None:
 
 def begin_imports() -> None:
     """Import and adapt the parts of SGLang that do not depend on the model."""
-    gc.disable()  # imports create no garbage, yet the collector would take a sixth of their time
+    begin_fast_imports()
     _stub_kernel_loader()
     _fork_children()
     _define_seed_hash()
@@ -132,18 +140,17 @@ def begin_imports() -> None:
 
 def finish_imports(argv: Sequence[str], *more: str) -> None:
     """Import the rest, and the modules `more`. Only the model in `argv` matters."""
-    _load_only_needed_model(argv)
+    import_only_served_model(argv)
     _prefill_shared_prefixes_once()
     if __package__:
         _offer_gpu_hash()
-        if sglang_images.SMOLVLM in _architectures(argv):
+        if sglang_images.SMOLVLM in architectures(argv):
             more += sglang_smolvlm.MODULES
     for name in (*SERVER_MODULES, *more):
         importlib.import_module(name)
     # On a CPU, SGLang collects garbage whenever it flushes its cache. Scanning the imported
     # modules would add half a second to each weight update.
-    gc.freeze()
-    gc.enable()
+    end_fast_imports()
 
 
 def _install_kernels() -> None:
@@ -281,39 +288,6 @@ def _release_weights(*, keep: bool) -> None:
 
     patch(weight_updater, "_export_static_state", release)
     patch(weight_updater, "_import_static_state", resume)
-
-
-def _load_only_needed_model(argv: Sequence[str]) -> None:
-    """Skip the import of model families that the served one does not use (5 s of 13)."""
-    if "SGLANG_DISABLED_MODEL_ARCHS" in os.environ:
-        return
-    architectures = _architectures(argv)
-    folder = next(
-        (Path(p) / MODEL_MODULES for p in sys.path if (Path(p) / MODEL_MODULES).is_dir()), None
-    )
-    if not architectures or folder is None:
-        return
-    modules = {f.stem: f for f in folder.glob("*.py")}
-    needed = {
-        name
-        for name, file in modules.items()
-        if any(f"class {a}(" in file.read_text(errors="replace") for a in architectures)
-    }
-    if needed:  # for an unknown family, SGLang loads them all
-        os.environ["SGLANG_DISABLED_MODEL_ARCHS"] = ",".join(sorted(set(modules) - needed))
-
-
-def _architectures(argv: Sequence[str]) -> list[str]:
-    """`architectures` of the model that `argv` names; empty if its config is not readable."""
-    words = [w for a in argv for w in a.split("=", 1)]
-    for option in ("--model-path", "--model"):
-        if option in words[:-1]:
-            config = Path(words[words.index(option) + 1]) / "config.json"
-            try:
-                return list(json.loads(config.read_bytes()).get("architectures") or [])
-            except (OSError, ValueError):
-                return []
-    return []
 
 
 # Prefill --------------------------------------------------------------------------------------

@@ -10,6 +10,7 @@ The keys come from the environment, so that no command line shows them.
 from __future__ import annotations
 
 import contextlib
+import gc
 import importlib
 import os
 import socket
@@ -28,6 +29,7 @@ if __package__:
     from torchtitan_rl_ft.platform.patching import patch
     from torchtitan_rl_ft.platform.sglang_gemma4 import correct_gemma4
     from torchtitan_rl_ft.platform.sglang_images import add_images
+    from torchtitan_rl_ft.platform.sglang_served_model import import_only_served_model
 else:  # run by path, by an interpreter that may lack this package
     import sglang_keys  # type: ignore[import-not-found]
     import sglang_nixl  # type: ignore[import-not-found]
@@ -37,6 +39,7 @@ else:  # run by path, by an interpreter that may lack this package
     from patching import patch  # type: ignore[import-not-found]
     from sglang_gemma4 import correct_gemma4  # type: ignore[import-not-found]
     from sglang_images import add_images  # type: ignore[import-not-found]
+    from sglang_served_model import import_only_served_model  # type: ignore[import-not-found]
 
 ADMIN_KEY_ENV = "TORCHTITAN_RL_FT_ENGINE_ADMIN_KEY"
 API_KEY_ENV = "TORCHTITAN_RL_FT_ENGINE_API_KEY"
@@ -52,6 +55,7 @@ REFUSED = 2
 def serve(argv: Sequence[str]) -> None:
     """Run one server until it is stopped."""
     admin_key, api_key = os.environ.pop(ADMIN_KEY_ENV, ""), os.environ.pop(API_KEY_ENV, "")
+    begin_fast_imports()
     from sglang.launch_server import run_server
     from sglang.srt.plugins import load_plugins
     from sglang.srt.server_args import prepare_server_args
@@ -76,9 +80,21 @@ def serve(argv: Sequence[str]) -> None:
         sglang_pulse.add_pulses()
         add_images()
         correct_gemma4()
+        end_fast_imports()
         run_server(args)
     finally:
         kill_process_tree(os.getpid(), include_parent=False)
+
+
+def begin_fast_imports() -> None:
+    """Turn off the garbage collector, which would take a fifth of the time of SGLang's import."""
+    gc.disable()
+
+
+def end_fast_imports() -> None:
+    """Turn the collector on again, and exempt the imported modules from all later collections."""
+    gc.freeze()
+    gc.enable()
 
 
 @contextlib.contextmanager
@@ -133,8 +149,10 @@ def release_attention_workspace() -> None:
 
 if __name__ == "__main__":
     with naming_untested_sglang():
+        import_only_served_model(sys.argv[1:])
         serve(sys.argv[1:])
 elif __name__ == "__mp_main__":  # a scheduler that SGLang spawned
+    begin_fast_imports()
     importlib.import_module("sglang.launch_server")  # what it would import first without this file
     bind_stores_to_loopback()
     release_attention_workspace()
@@ -143,3 +161,4 @@ elif __name__ == "__mp_main__":  # a scheduler that SGLang spawned
     add_images()
     correct_gemma4()
     sglang_pulse.add_pulses()
+    end_fast_imports()
