@@ -193,6 +193,13 @@ def test_a_model_that_would_see_no_image_gets_one_error(row, problem):
     assert opened(stored(row), ignore_columns=[list(row)[-2]]).image_count == 1
 
 
+def test_columns_that_are_no_targets_are_all_seen_with_a_warning():
+    source = opened(stored({"before": b64(BLUE), "after": "r.png"}))
+    (warning,) = source.warnings
+    assert question(source) == f"{B}{R}q"
+    assert "the model sees the images in 'before' and 'after'" in warning
+
+
 @pytest.mark.parametrize("note", ["file_name", "shot_path", "answer"])
 def test_a_note_of_its_origin_leaves_the_only_image_column_seen(note):
     assert question(opened(stored({"shot": b64(RED), note: "gone.png"}))) == f"{R}q"

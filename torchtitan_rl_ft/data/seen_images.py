@@ -1,7 +1,8 @@
 """Which image columns the model sees. The others go only to rewards.
 
-It sees the columns that are named like images or that the prompt places, or else the only one.
-Data of which it would see no image is refused.
+It sees the columns that are named like images or that the prompt places. If there are none, it sees
+all image columns, unless there are several and one is named like a mask or a target. Data of which
+it would see no image is refused.
 """
 
 from __future__ import annotations
@@ -21,6 +22,12 @@ from torchtitan_rl_ft.images.marks import marks_in
 
 _LETTERED = re.compile(r"(.+?)(?:[\s_-][A-Za-z]|(?<=[a-z])[A-Z])")
 _ORIGIN = re.compile(r"((orig(inal)?|source|src|file|path|name|id|key|ur[li]|link)s?)+")
+_TARGET = re.compile(
+    r"mask|segm|label|annot|target|output|result|edited|answer|solution|truth|depth"
+    r"|(?<![a-z])(gt|seg)(?![a-z])",
+    re.IGNORECASE,
+)
+"""Matches the name of an image column that may give away the answer."""
 
 
 def with_image_columns(layout: Layout, images: ImageColumns, sample: list[Row]) -> Layout:
@@ -31,10 +38,13 @@ def with_image_columns(layout: Layout, images: ImageColumns, sample: list[Row]) 
         return replace(layout, images=found)
     named = images.named | _lettered_images(found)
     seen = [c for c in found if c in named or c in layout.prompt_columns]
-    is_only_one = len(set(map(series_of, found))) == 1 and not (seen or images.in_messages)
+    is_only_one = len(set(map(series_of, found))) == 1
+    none_is_chosen = not (seen or images.in_messages)
+    # Programs of release 0.4.0 rely on the model seeing columns such as `before` and `after`.
+    sees_all = none_is_chosen and (is_only_one or not any(map(_TARGET.search, found)))
     others = tuple(c for c in found if c not in seen)
     if not others or (
-        (is_only_one or _has_places_for_all(layout, found, others, sample))
+        (sees_all or _has_places_for_all(layout, found, others, sample))
         and not _unresolved(layout, images, sample)
     ):
         return replace(layout, images=found)

@@ -13,6 +13,7 @@ PROGRAMS_OF_ROW = {
     "A call that times out while": ["sandbox_times_out_on_a_few"],
     "`rl.isolate_rewards` gives each": ["isolated_arguments", "isolated_variable"],
     "A retry repeats only": ["paid_judge_beside_a_parser", "variable_of_one_file"],
+    "A new run is refused if its data": ["two_image_columns"],
     # 0.4.0
     "A job runs its own copy": ["job_with_own_code", "preempted_job"],
     "The rewards of one file": [
@@ -70,7 +71,6 @@ NOT_PINNED = {
     "A sample that no longer fits": "Only time and the order of sums change. The exit code stays.",
     "An `XDG_STATE_HOME` that cannot": "No such job ran, and its exit code was a wrong result.",
     "A script is refused if": "Such a script got wrong rewards. tests/api has the refusals.",
-    "A new run is refused if its data": "The model could see a mask. tests/data has the refusals.",
     "Unless it is set, `rollout.max": "It takes three engines and over 64 groups at a time.",
     "The engines get the last step": "The field still names the dtype that the engines got.",
     "The last upload to a mirror": "It takes an upload of over 15 minutes.",

@@ -172,3 +172,21 @@ def image_path_is_an_image_for_rewards(user):
         "rewards": {name: term["reward"] for name, term in found.get("rewards", {}).items()},
         "images of the prompt": len(found.get("images", {}).get("of_row", [])),
     }
+
+
+@program(V0_4)
+def two_image_columns(user):
+    """The model compares the images of two columns, which the prompt does not place."""
+    from vision_models import make_vision_model, picture  # slow to import
+
+    make_vision_model(user.path / "model", "qwen2_5_vl")
+    columns = {}
+    for seed, name in enumerate(("before", "after")):
+        picture(seed, width=40, height=24).save(png := io.BytesIO(), "PNG")
+        columns[name] = "data:image/png;base64," + base64.b64encode(png.getvalue()).decode()
+    user.write_job(OWN_MODEL, lambda n: columns)
+    found = user.preview()
+    return {
+        "exit code": found["exit code"],
+        "images of the prompt": len(found.get("images", {}).get("of_row", [])),
+    }
