@@ -16,7 +16,8 @@ from torchtitan_rl_ft.config.loading.command_line import Override
 from torchtitan_rl_ft.config.resolve import Resolved, resolve_overrides
 from torchtitan_rl_ft.config.sections.weights import WeightsSection
 from torchtitan_rl_ft.exit_codes import ExitCode
-from torchtitan_rl_ft.weights.transports.pages import MemoryMount, has_huge_pages
+from torchtitan_rl_ft.host.storage import Mount
+from torchtitan_rl_ft.weights.transports.pages import has_huge_pages
 from torchtitan_rl_ft.weights.transports.probe import Probe
 
 WORKS = Probe(None, 0.7, "1.23.0")
@@ -176,7 +177,7 @@ def test_whether_memory_has_huge_pages(
     setting = tmp_path / "shmem_enabled"
     if shmem is not None:
         setting.write_text(f"{shmem}\n")
-    mount = MemoryMount("tmpfs", options)
+    mount = Mount("tmpfs", frozenset(options.split(",")))
     assert has_huge_pages(mount, setting) is huge
     monkeypatch.setattr(doctor, "mount_of", lambda folder: mount)
     monkeypatch.setattr(doctor, "has_huge_pages", lambda mount: has_huge_pages(mount, setting))

@@ -24,6 +24,7 @@ from torchtitan_rl_ft.host import open_files, syscalls
 from torchtitan_rl_ft.host.gpus import visible_gpus
 from torchtitan_rl_ft.host.network import INFINIBAND
 from torchtitan_rl_ft.host.ports import free_of
+from torchtitan_rl_ft.host.storage import mount_of
 from torchtitan_rl_ft.planning.job_plan import JobPlan
 from torchtitan_rl_ft.platform import versions
 from torchtitan_rl_ft.preflight import host_check, table
@@ -38,7 +39,7 @@ from torchtitan_rl_ft.weights.transports.choice import (
     choose,
     port_problem,
 )
-from torchtitan_rl_ft.weights.transports.pages import has_huge_pages, mount_of
+from torchtitan_rl_ft.weights.transports.pages import has_huge_pages
 from torchtitan_rl_ft.weights.transports.probe import Probe, probe
 
 PACKAGE = "torchtitan_rl_ft"
@@ -237,7 +238,7 @@ def memory(weights: WeightsSection) -> Finding:
     folder = Path(weights.memory_folder)
     if not folder.is_dir():
         return Finding("memory", False, f"there is no {folder}", "set weights.memory_folder")
-    kind, size = mount_of(folder).kind, psutil.disk_usage(str(folder)).total
+    kind, size = mount_of(folder).type or "unknown", psutil.disk_usage(str(folder)).total
     free = free_bytes(folder)
     told = f"{folder} ({kind}): {free / 1e9:.1f} of {size / 1e9:.1f} GB free"
     if kind not in IN_MEMORY:
@@ -248,7 +249,7 @@ def memory(weights: WeightsSection) -> Finding:
 
 def pages(weights: WeightsSection) -> Finding:
     folder = Path(weights.memory_folder)
-    if not folder.is_dir() or (mount := mount_of(folder)).kind != "tmpfs":
+    if not folder.is_dir() or (mount := mount_of(folder)).type != "tmpfs":
         return Finding("pages", None, f"{folder} is not a tmpfs")
     if has_huge_pages(mount):
         return Finding("pages", True, f"{folder} has huge pages")
