@@ -30,6 +30,7 @@ from torchtitan_rl_ft.planning.engine_options import (
 from torchtitan_rl_ft.planning.engine_sharding import tensor_parallel_sizes
 from torchtitan_rl_ft.planning.rates import BYTES_PER_S
 from torchtitan_rl_ft.planning.step_time import step_time
+from torchtitan_rl_ft.platform import versions
 from torchtitan_rl_ft.preflight.rows import sharding
 from torchtitan_rl_ft.preflight.start import Command, Start
 
@@ -238,8 +239,11 @@ def test_sglang_resolves_the_options_as_the_estimates_assume():
         "disabled",
         "breakable",
     )
+    # Our fraction follows the locked SGLang. Between 20 and 60 GiB, release 1.0 captures more
+    # graphs by default, and so reserves a little more.
+    limit = 0.015 if versions.installed("sglang") == versions.LOCKED.sglang else 0.02
     for engine, default in zip(sizes, answers[len(engines) :], strict=True):
-        assert 0 <= float(engine[STATIC_FRACTION]) - default["fraction"] < 0.015
+        assert 0 <= float(engine[STATIC_FRACTION]) - default["fraction"] < limit
 
 
 @pytest.mark.parametrize(
