@@ -103,9 +103,7 @@ test-next: environment environment-next
 	exit $$failed
 
 soak: environment
-	@mkdir -p benchmarks/results
-	@set -o pipefail; $(BIN)/python -m pytest -m soak -v -rP --durations=0 --disable-warnings $(ARGS) \
-		| sed "s#$(CURDIR)#.#g" | tee benchmarks/results/soak_tests.txt
+	@$(BIN)/python -m pytest -m soak -v -rP --durations=0 --disable-warnings $(ARGS)
 
 # The tests start and stop Slurm from Debian's packages. Its three nodes are namespaces.
 slurm: environment

@@ -1,4 +1,8 @@
-"""A virtual environment, and the two installers that can fill it."""
+"""A virtual environment, and the two installers that can fill it.
+
+uv is preferred because a fresh clone reached its first training step in 93 s with it, and in 379 s
+with pip, in one pair of trials (`python -m benchmarks.install`).
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """The thresholds of the guards against wrong and slow parts, each with its evidence.
 
-"The benchmark" is `silent_faults` in BENCHMARKS.md. Its five healthy jobs ran 2,001 steps with
+"The benchmark" is `python -m benchmarks.silent_faults`. Its five healthy jobs ran 2,001 steps with
 three repeated steps and no false verdict. They ran on CPUs, with at most 135M parameters, so no
 value here is confirmed on a GPU. "Chosen" marks a value that no measurement singles out.
 """

@@ -6,6 +6,9 @@ JSON requests, calling the user's code in its main thread. A crash or a hang the
 process, and not the rollout role.
 
 An environment's worker imports `RewardWorker` too, for the rewards that need an episode's instance.
+
+Calls of an `async` reward overlap, so 256 calls that each wait 3 s took 3.5 s in all
+(`python -m benchmarks.waiting_rewards`).
 """
 
 from __future__ import annotations

@@ -3,6 +3,10 @@
 Two things are stored: the tokens of replies that are still being generated (*chunks*), and the
 finished turns of episodes with an environment. `PartialGroup` holds them in memory, and
 `PartialWriter` writes and restores them.
+
+The interval trades lost tokens against CPU time. Rollout and serving together used 7 µs per token
+without these writes, 10 µs with an interval of 256 tokens, and 31 µs with one of 16
+(`python -m benchmarks.overhead --part partials`).
 """
 
 from __future__ import annotations

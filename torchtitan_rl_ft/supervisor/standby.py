@@ -3,6 +3,9 @@
 A standby registers in the run folder once it is ready. `POST /v1/promote` with `replica_id`,
 `attempt` and `devices` turns its process into that group. If the promotion fails, the standby is
 killed and the group restarts normally.
+
+With a tiny model, a standby committed 0.4 s after the kill, and a new process that imports
+everything after 9 s (`python -m benchmarks.trainer_recovery`).
 """
 
 from __future__ import annotations

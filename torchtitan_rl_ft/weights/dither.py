@@ -4,6 +4,9 @@ Rounding to nearest returns a slightly changed weight to its old value. Here eac
 own fixed threshold instead: an update of a tenth of the resolution moves a tenth of the elements.
 
 Dimension key: O outputs, I inputs.
+
+In the first steps of a LoRA job, a bfloat16 engine received 14 % of the update with rounding to
+nearest, and all of it this way (`python -m benchmarks.bfloat16`).
 """
 
 from __future__ import annotations

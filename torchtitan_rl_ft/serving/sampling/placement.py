@@ -4,6 +4,11 @@ Load is counted in tokens (planning/sample_costs.py). The more load an engine ha
 of its forward passes takes. A sample that moves thus gains a little time on each remaining token,
 but its new engine must first prefill its context. This module only decides; balancer.py carries out
 the moves.
+
+On a model of healthy SGLang engines, this rule generated a batch of an 8B model on 64 GPUs twice as
+fast as giving each prompt group to one engine, and within 6 % of the time with a perfectly even
+load (`python -m benchmarks.placement`). With two real engines on a CPU, the gain was within the
+noise (`python -m benchmarks.uneven_answers`).
 """
 
 from __future__ import annotations

@@ -6,6 +6,9 @@ A memory snapshot is a host copy (host_copy.py) with a label, in memory that the
 group's place holds. The label has the version, the checksums, and the state that is no tensor. A
 replacement loads the newest version that all of its ranks have, that the ledger accepts, and whose
 checksums hold. It changes nothing before it knows all three.
+
+Nearly all of a snapshot's time is the copy itself and, on a CPU, the hash of the optimizer's state.
+The first use of each buffer takes several times as long, because it maps the pages.
 """
 
 from __future__ import annotations

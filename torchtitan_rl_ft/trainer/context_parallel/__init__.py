@@ -15,4 +15,7 @@ the trainer unaware of all this:
     layout.py      the meshes, and the hook into a model
     attention.py   the exchange of tokens for heads
     row_part.py    a rank's tokens, and the sum of the ranks' results
+
+Each of two ranks needs 51 to 54 % of a single rank's activation memory, or up to 59 % if the heads
+must be padded (`python -m benchmarks.context_memory`).
 """

@@ -13,6 +13,11 @@ Each token has up to four log-probs:
 
 Dimension key: B = 1 row, A answer tokens, V vocabulary, C label channels (`rows.py`). A per-token
 tensor without a suffix has the shape [B, A].
+
+The ratio is clipped against the trainer's own log-probs by default, because a bfloat16 engine's
+rounding alone clipped 77 % of the tokens of a GSPO job (`python -m benchmarks.bfloat16`). The trust
+region is off by default, because the tiny model gained 11 % less reward with it in short async runs
+(`python -m benchmarks.trust_region`).
 """
 
 from __future__ import annotations

@@ -6,6 +6,9 @@ record and moves the folder into place (export/writer.py).
 Rank 0 creates the files at their full size. Each rank then writes its own bytes into them: its
 shards of the current weights, or with LoRA its share of the merged tensors. The ranks may be on
 several nodes of a network file system, so they use `pwrite`, and map no file.
+
+The weights therefore bypass the head, which moved less than 0.3 % of an export's bytes
+(`python -m benchmarks.large_job --part export`).
 """
 
 from __future__ import annotations

@@ -6,6 +6,9 @@ to all. Every group decodes the same bytes, its own slice included, so all get t
 Two groups at 4 bits swap their whole tensors instead (`_PairSum`).
 
 Shape suffixes: P groups, B blocks per slice, V values per block, W bytes per encoded block.
+
+On a link of 200 Mbit/s, exchanging as many values as SmolLM2-135M has took 12 s with 8 bits and
+3.6 s with 4 (`python -m benchmarks.semi_sync`).
 """
 
 from __future__ import annotations
