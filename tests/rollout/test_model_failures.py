@@ -214,7 +214,7 @@ async def test_a_job_that_keeps_losing_a_third_of_its_episodes_stops(tmp_path, m
             assert (await host.batch(60)).meta["reward/missing"] == missing
             await host.train()
     async with job.running(steps=4) as host:  # a new rollout role
-        with pytest.raises(ConfigError, match=r"unjudged in 3 batches \(33%.*no sandbox"):
+        with pytest.raises(ConfigError, match=r"unscored in 3 batches \(33%.*no sandbox"):
             await host.task
 
 

@@ -12,7 +12,7 @@ from trainer_run import TrainerRun
 from torchtitan_rl_ft.models.tiny import TinySpec, make_tiny_model
 from torchtitan_rl_ft.trainer.losses.policy_loss import PolicyLoss
 from torchtitan_rl_ft.trainer.losses.reference import load_hf_weights
-from torchtitan_rl_ft.trainer.losses.rows import BEHAVIOUR_LOGPROB, SAMPLE_LOG_RATIO, TARGET, WEIGHT
+from torchtitan_rl_ft.trainer.losses.rows import INFERENCE_LOGPROB, SAMPLE_LOG_RATIO, TARGET, WEIGHT
 from torchtitan_rl_ft.trainer.model_spec import build_model_spec
 
 # Three samples on four ranks: one view is empty, and the ranks have different numbers of chunks.
@@ -56,7 +56,7 @@ def assert_first_step_is_that_of_padded_rows(run, path, tolerance=1e-5, kind="ti
     logits, labels = model(rows.input_BS), rows.labels_BSC
     targets, mask = labels[..., [TARGET]].long().clamp(min=0), labels[..., WEIGHT] > 0
     own = (logits.detach() / 0.6).log_softmax(-1).gather(-1, targets)[..., 0]
-    log_ratios = mask * (own - labels[..., BEHAVIOUR_LOGPROB])
+    log_ratios = mask * (own - labels[..., INFERENCE_LOGPROB])
     labels[..., SAMPLE_LOG_RATIO] = (log_ratios.sum(1) / mask.sum(1))[:, None]
     loss(logits, labels)[0].backward()
     rows.scatter(batch, loss.take_logprobs(), logprobs)

@@ -23,7 +23,7 @@ def test_one_update_is_the_policy_gradient_with_importance_weights(tmp_path, los
     own, noise = logits.log_softmax(-1)[0, :, 0], 0.03 * torch.randn(64).sign()
     advantages = torch.randn(16).repeat_interleave(4)
     labels[..., rows.WEIGHT], labels[..., rows.ADVANTAGE] = 1, advantages
-    labels[..., rows.BEHAVIOUR_LOGPROB], labels[..., rows.OLD_LOGPROB] = (
+    labels[..., rows.INFERENCE_LOGPROB], labels[..., rows.OLD_LOGPROB] = (
         own.detach() - noise,
         torch.nan,
     )

@@ -23,7 +23,7 @@ def train(p, engine, advantage=0.0, reference=0.5, ratio="first update", compile
     logits = torch.tensor([[[p, 1 - p]]]).log().requires_grad_()
     labels = torch.zeros(1, 1, rows.CHANNELS)
     labels[..., rows.WEIGHT], labels[..., rows.ADVANTAGE] = 1, advantage
-    labels[..., rows.BEHAVIOUR_LOGPROB] = math.log(engine)
+    labels[..., rows.INFERENCE_LOGPROB] = math.log(engine)
     labels[..., rows.REFERENCE_LOGPROB] = math.log(reference)
     labels[..., rows.OLD_LOGPROB] = math.log(engine) if ratio == "later update" else math.nan
     loss(logits, labels)[0].backward()

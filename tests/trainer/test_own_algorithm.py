@@ -11,7 +11,7 @@ from torchtitan_rl_ft.rollout.advantages import OwnAdvantages
 from torchtitan_rl_ft.rollout.sealing import AcceptedGroup, group_arrays, seal
 from torchtitan_rl_ft.samples import Sample
 from torchtitan_rl_ft.trainer.losses.policy_loss import PolicyLoss
-from torchtitan_rl_ft.trainer.losses.rows import ADVANTAGE, BEHAVIOUR_LOGPROB, CHANNELS, WEIGHT
+from torchtitan_rl_ft.trainer.losses.rows import ADVANTAGE, CHANNELS, INFERENCE_LOGPROB, WEIGHT
 
 
 @pytest.fixture
@@ -27,7 +27,7 @@ def test_an_own_loss_gets_its_options_and_the_trainers_weights(spec_of):
     spec = spec_of("t, scale: -scale * t.ratio.detach() * t.advantage * t.logprob")
     torch.manual_seed(0)
     logits, labels = torch.randn(1, 4, 7, requires_grad=True), torch.zeros(1, 4, CHANNELS)
-    labels[..., ADVANTAGE], labels[..., BEHAVIOUR_LOGPROB] = torch.randn(4), -2.0
+    labels[..., ADVANTAGE], labels[..., INFERENCE_LOGPROB] = torch.randn(4), -2.0
     labels[..., WEIGHT] = torch.tensor([0.5, 0.25, 0.25, 0.0])
     own, tis = (
         torch.autograd.grad(PolicyLoss.Config(**keys).build()(logits, labels)[0], logits)[0]

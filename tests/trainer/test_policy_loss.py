@@ -15,8 +15,8 @@ from torchtitan_rl_ft.trainer.losses.batching import MicroBatcher
 from torchtitan_rl_ft.trainer.losses.objectives import OBJECTIVES
 from torchtitan_rl_ft.trainer.losses.policy_loss import PolicyLoss, Stat
 from torchtitan_rl_ft.trainer.losses.rows import (
-    BEHAVIOUR_LOGPROB,
     CHANNELS,
+    INFERENCE_LOGPROB,
     SAMPLE_LOG_RATIO,
     TARGET,
 )
@@ -68,7 +68,7 @@ def test_an_engines_rounding_does_not_reach_an_on_policy_gradient(kind):
         logits, labels = logits_for(mb), mb.labels_BSC
         targets = labels[..., TARGET, None].long().clamp(min=0)
         exact = logits.detach().log_softmax(-1).gather(-1, targets)[..., 0]
-        labels[..., BEHAVIOUR_LOGPROB] = exact - engine_error
+        labels[..., INFERENCE_LOGPROB] = exact - engine_error
         labels[..., SAMPLE_LOG_RATIO] = engine_error
         PolicyLoss.Config(kind=kind, on_policy=on_policy).build()(logits, labels)[0].backward()
         return logits.grad

@@ -19,7 +19,7 @@ def expected_gradient(teacher=TEACHER, sampler=STUDENT, old=None, advantages=0.0
     labels[..., rows.TARGET] = torch.arange(VOCAB)
     labels[..., rows.WEIGHT] = (sampler / temperature).softmax(0)
     labels[..., rows.ADVANTAGE] = advantages
-    labels[..., rows.BEHAVIOUR_LOGPROB] = (sampler / temperature).log_softmax(0)
+    labels[..., rows.INFERENCE_LOGPROB] = (sampler / temperature).log_softmax(0)
     labels[..., rows.REFERENCE_LOGPROB] = teacher.log_softmax(0)
     labels[..., rows.OLD_LOGPROB] = torch.nan if old is None else old.log_softmax(0)
     logits = STUDENT.clone().requires_grad_()

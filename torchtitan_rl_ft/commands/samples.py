@@ -76,7 +76,7 @@ def _describe(
     if rewards := [each.reward for each in found if each.reward is not None]:
         text += f", mean reward {statistics.fmean(rewards):.3f}"
     if len(rewards) < len(found):
-        text += f", {len(found) - len(rewards)} unjudged"
+        text += f", {len(found) - len(rewards)} unscored"
     if len(kept) < kept[0].batch_size:
         text += f"; only {len(kept)} of its {kept[0].batch_size} are kept ({KEY})"
     return text + "; --all shows each" * (shown < len(found))

@@ -309,7 +309,7 @@ def _fresh_and_alone(view: LedgerView) -> BeginAnswer:
     """
     answer = _restore(view, "no live trainer holds this history")
     if answer.decision is Decision.RESTORE and answer.checkpoint is None:
-        why = "no live trainer holds this history and no checkpoint is complete: replaying the run"
+        why = "no live trainer holds this history and no checkpoint is complete: rewind to step 0"
         return _go(view, 1, why, (Rewind(0),))
     return answer
 
@@ -338,7 +338,7 @@ def _restore(view: LedgerView, why: str) -> BeginAnswer:
     if view.freed_through > 0:
         text = (
             f"{why}, no checkpoint can be loaded, and the batches up to step "
-            f"{view.freed_through} are freed, so the run cannot be replayed"
+            f"{view.freed_through} are freed, so they cannot be trained again"
         )
         return _stop("failed", "; ".join([text, *skipped]))
     return BeginAnswer(Decision.RESTORE, "; ".join([f"{why}: load the initial weights", *skipped]))

@@ -283,14 +283,14 @@ class Replicas:
         hopeless = self._errors.one_erred(cause)
         if hopeless:
             cause += (
-                f", and {MAX_ERRORS - 1} replays named no group. Test their hardware, or add a "
+                f", and {MAX_ERRORS - 1} rewinds named no group. Test their hardware, or add a "
                 "third group. If your optimizer is not deterministic, set "
                 "recovery.check_replica_state = false"
             )
         if hopeless or reports[0].at_exit:
             self.close_dispute()
         else:
-            warning = f"{cause}; all groups go back to the last checkpoint and replay"
+            warning = f"{cause}; all groups rewind to the last checkpoint"
             ev.emit(self._events, ev.Warn, cause=warning, step=step)
         return {r.member.uuid: self._drop(r.member, cause, leave=hopeless) for r in reports}
 
@@ -311,7 +311,7 @@ class Replicas:
         one_was_right = len(wrong) < len(dispute.reports)
         rulings = {}
         if verified and one_was_right:
-            finding = _Finding.of(dispute.reports, "the replay gave another group's result")
+            finding = _Finding.of(dispute.reports, "a rewind gave another group's result")
             for member in wrong:
                 too_many_errors = self._count_error(member, finding)
                 if too_many_errors and any(r.member == member for r in reports):

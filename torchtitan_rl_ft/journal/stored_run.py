@@ -56,7 +56,7 @@ class StoredRun:
         return self._value(UNSEALED_GROUPS) or 0
 
     def needs_checkpoint(self) -> bool:
-        """Whether batches are freed, so that the run cannot be replayed from the initial model."""
+        """Whether batches are freed, so that the run cannot rewind to the initial model."""
         return bool(self._value(FREED_THROUGH))
 
     def last_sealed_step(self) -> int:

@@ -61,7 +61,7 @@ class PluginHistory:
         self.crash_streaks: Counter[str] = Counter()
         """By function: the prompts quarantined since its last success."""
         self.unjudged_batches = 0
-        """For how long failures have left many samples unjudged."""
+        """For how long failures have left many samples unscored."""
         try:
             if (content := read_if_exists(path)) is not None:
                 self._load(content)

@@ -332,7 +332,7 @@ def describe_rows(found: dict[str, Any]) -> str:
 
 
 def describe_reward(reward: float | None) -> str:
-    return "none (unjudged)" if reward is None else f"{reward:g}"
+    return "none (unscored)" if reward is None else f"{reward:g}"
 
 
 def describe_total(found: dict[str, Any]) -> str:

@@ -92,14 +92,14 @@ def read_extremes(folder: RunFolder, step: int) -> list[KeptResponse]:
 
 
 def rank(reward: float | None, sample: int, group: int) -> tuple[float, int, int]:
-    """Sorts the best first and the unjudged last. Among equals, prompts take turns."""
+    """Sorts the best first and the unscored last. Among equals, prompts take turns."""
     return math.inf if reward is None else -reward, sample, group
 
 
 def best_and_worst(
     responses: Iterable[KeptResponse], count: int
 ) -> tuple[list[KeptResponse], list[KeptResponse]]:
-    """Up to `count` of each, the most extreme first. No response is in both lists. Unjudged ones
+    """Up to `count` of each, the most extreme first. No response is in both lists. Unscored ones
     count only if all are."""
     ranked = sorted(responses, key=lambda r: rank(r.reward, r.sample, r.group))
     ranked = [r for r in ranked if r.reward is not None] or ranked

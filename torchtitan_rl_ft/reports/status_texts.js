@@ -69,7 +69,7 @@ function response(r, side) {
   const about = [`row ${r.row}`, `${r.tokens} token${r.tokens === 1 ? "" : "s"}`, ...(["stop", "done", null].includes(r.finish_reason) ? [] : [`ended by ${r.finish_reason}`])];
   for (const [name, value] of Object.entries(r.rewards)) parts.appendChild(make("span")).append(make("bdi", "soft", name), " " + short(value));
   box.append(
-    make("b", "tag " + (side === "best" ? "good" : "bad"), known(r.reward) ? `${side} · ${short(r.reward)}` : "unjudged"),
+    make("b", "tag " + (side === "best" ? "good" : "bad"), known(r.reward) ? `${side} · ${short(r.reward)}` : "unscored"),
     Object.assign(make("span", "", " " + about.join(" · ")), { title: r.origin }), parts, ...pictured(r, "text prompt"),
     ...r.turns.map((t) => make("div", t.by_model ? "text reply" : "text", t.text)),
   );
@@ -123,7 +123,7 @@ async function showTranscripts(s) {
 }
 function transcript(t) {
   const box = make("details"), head = make("summary", "num"), list = make("dl", "facts");
-  const about = [`group ${t.group}, sample ${t.sample}`, known(t.reward) ? `reward ${short(t.reward)}` : "unjudged", `turns ${t.turns}`, `calls ${t.calls}`];
+  const about = [`group ${t.group}, sample ${t.sample}`, known(t.reward) ? `reward ${short(t.reward)}` : "unscored", `turns ${t.turns}`, `calls ${t.calls}`];
   if (t.recoveries) about.push(`recoveries ${t.recoveries}`);
   if (known(t.min_version)) about.push(`version ${span([t.min_version, t.max_version])}`);
   head.append(make("span", "tag " + (t.error ? "bad" : t.outcome === "done" ? "good" : "busy"), t.outcome), " " + [...about, t.origin].join(" · "));

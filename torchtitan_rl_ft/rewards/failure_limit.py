@@ -1,5 +1,5 @@
 """Stops the job when a reward, the filter or the environment fails on every prompt, or keeps
-leaving many samples unjudged."""
+leaving many samples unscored."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ T = TypeVar("T")
 POLL_S = 0.05
 
 HIGH_SHARE, LOW_SHARE = 0.25, 0.1
-"""Of unjudged samples. A batch with the first counts, and one below the second clears the count."""
+"""Of unscored samples. A batch with the first counts, and one below the second clears the count."""
 
 MIN_SAMPLES = 16
 """Smaller batches are counted together."""
@@ -110,7 +110,7 @@ class FailureLimit:
 
     def count_unjudged(self, errors: Sequence[str], samples: int) -> None:
         """Count a training group. `errors` has one for each sample that a failure has left
-        unjudged. Raises RewardBroken, OSError."""
+        unscored. Raises RewardBroken, OSError."""
         tally, history, limits = self._tally, self._history, self._limits
         tally.update(prompts=1, samples=samples, unjudged=len(errors))
         self._last_error = next(iter(errors), self._last_error)
@@ -124,7 +124,7 @@ class FailureLimit:
         # An outage that the limit on failed prompts tolerates can touch one batch more.
         if (count - 1) * limits.batch > limits.later:
             self._verdict = self._verdict or (
-                f"failures have left at least {HIGH_SHARE:.0%} of the samples unjudged in {count} "
+                f"failures have left at least {HIGH_SHARE:.0%} of the samples unscored in {count} "
                 f"batches ({share:.0%} in the last), and training on the rest is biased. The last "
                 f"error: {' '.join(self._last_error.split())}. Fix its cause, or raise "
                 "rl.max_dropped_batches if this is expected"

@@ -54,7 +54,7 @@ class Score:
 
 def weighted_sum(scores: Sequence[Score], weights: Sequence[float]) -> float:
     """The reward of one response. As in TRL, a function that returns None is left out. NaN
-    (unjudged) if all do, or if one failed: a partial sum would look like a worse response."""
+    (unscored) if all do, or if one failed: a partial sum would look like a worse response."""
     terms = [w * s.value for s, w in zip(scores, weights, strict=True) if s.value is not None]
     return sum(terms) if terms and not any(s.error for s in scores) else math.nan
 

@@ -380,7 +380,7 @@ def _no_number(judged: Judged) -> str | None:
     """Return an error for the failure limit if no response has a finite reward, or else None."""
     if any(math.isfinite(reward) for reward in judged.rewards):
         return None
-    return "no response got a number (None, NaN and infinity leave a response unjudged)"
+    return "no response got a number (None, NaN and infinity leave a response unscored)"
 
 
 async def open_rewards(

@@ -77,7 +77,7 @@ class OwnAdvantages:
                 self._undefined_sizes.add(scored)
                 # A single sample needs no warning, because the built-in methods give it 0 too.
                 if scored > 1:
-                    self.warning = f"groups with only {scored} judged samples get advantage 0: {e}"
+                    self.warning = f"groups with only {scored} scored samples get advantage 0: {e}"
 
     def _try(self, *groups: np.ndarray) -> None:
         """Call the function on each array of made-up rewards. Raises ConfigError if it fails."""

@@ -55,7 +55,7 @@ class Episode:
         self.scores: dict[str, Score] = {}
         """The rewards that the environment's worker computed, by spec."""
         self.fixed_reward: float | None = None
-        """Replaces all rewards. NaN leaves the episode unjudged."""
+        """Replaces all rewards. NaN leaves the episode unscored."""
         self.blamed = False
         """It gets the error reward, which also replaces `fixed_reward`."""
         self.collected: float | None = None

@@ -203,7 +203,7 @@ def _tags(prompt: Prompt) -> list[str]:
 
 
 def reward_of(judged: Judged) -> float:
-    """Minus infinity if the response is unjudged. Raises RewardFailed."""
+    """Minus infinity if the response is unscored. Raises RewardFailed."""
     if errors := [score.error for (score,) in judged.scores.values() if score.error]:
         raise RewardFailed(errors[0])
     return -math.inf if math.isnan(judged.rewards[0]) else judged.rewards[0]

@@ -39,7 +39,7 @@ class Teacher:
 
     async def logprobs(self, name: str, arrays: Mapping[str, np.ndarray]) -> np.ndarray:
         """One value for each token of a group's GROUP_ARRAYS; 0 if it was not sampled, or if its
-        episode is unjudged. Waits while the teacher is away. Raises GroupDropped."""
+        episode is unscored. Waits while the teacher is away. Raises GroupDropped."""
         tokens, offsets = arrays["tokens"], arrays["sample_offsets"]
         sampled = arrays["versions"] != NOT_SAMPLED
         equal_rows: dict[tuple[int, int, bytes], list[int]] = defaultdict(list)

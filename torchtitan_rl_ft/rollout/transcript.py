@@ -12,7 +12,7 @@ from torchtitan_rl_ft.events.episodes import MEASURES, EpisodeSums, total
 
 Outcome = Literal["done", "max_turns", "length", "error", "timeout", "failed", "abandoned"]
 """An "error" is the model's failure, and is scored. An episode that has failed or was abandoned is
-unjudged."""
+unscored."""
 
 LIMITS = ("max_turns", "length")
 

@@ -26,7 +26,7 @@ TIMEOUT_S = 15.0  # math-verify gives each parse and each comparison 5 s
 
 class MathReward:
     """The built-in reward `math` as a plug-in class. Options: `workers` (processes) and
-    `timeout_s` (for one response, which is unjudged if it takes longer)."""
+    `timeout_s` (for one response, which is unscored if it takes longer)."""
 
     def __init__(self, context: PluginContext) -> None:
         settings = WorkerSettings(
@@ -38,7 +38,7 @@ class MathReward:
     async def __call__(self, prompt: Prompt, response: Response) -> float | None:
         (score,) = await self._math.scores(prompt, [response])
         if score.error:
-            logger.warning("problem %d: the response is unjudged: %s", prompt.index, score.error)
+            logger.warning("problem %d: the response is unscored: %s", prompt.index, score.error)
         return score.value
 
     async def close(self) -> None:

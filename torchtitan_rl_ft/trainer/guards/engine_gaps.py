@@ -24,7 +24,7 @@ import torch
 from torchtitan_rl_ft.journal.records import SealedBatch
 from torchtitan_rl_ft.journal.specimens import Origins, Span, Specimen, allowed_gap, engine_names
 from torchtitan_rl_ft.liveness.thresholds import CONTRAST, LONE_STALE_GAP, STALE_GAP, STALE_ODDS
-from torchtitan_rl_ft.trainer.losses.rows import BEHAVIOUR_LOGPROB, OLD_LOGPROB, WEIGHT, MicroBatch
+from torchtitan_rl_ft.trainer.losses.rows import INFERENCE_LOGPROB, OLD_LOGPROB, WEIGHT, MicroBatch
 
 COLUMNS, CELLS = "engine gaps", 256
 WIDTH = 1 + 2 * CELLS
@@ -136,7 +136,7 @@ class EngineGaps:
         old = labels[:, OLD_LOGPROB]
         # After the batch's first update the weights have moved, so use the log-probs from before
         # that update. They are NaN during the first update itself.
-        gaps = np.abs(np.where(np.isnan(old), own, old) - labels[:, BEHAVIOUR_LOGPROB])
+        gaps = np.abs(np.where(np.isnan(old), own, old) - labels[:, INFERENCE_LOGPROB])
         spans = self._order[np.searchsorted(self._starts, tokens, "right", self._order) - 1]
         known = (self._starts[spans] <= tokens) & (tokens < self._ends[spans])
         counts = known & (labels[:, WEIGHT] > 0) & np.isfinite(gaps)

@@ -37,7 +37,7 @@ from torchtitan_rl_ft.trainer.losses.own_loss import load_loss
 from torchtitan_rl_ft.trainer.losses.recorder import Recorder, RecordingLoss, tempered
 from torchtitan_rl_ft.trainer.losses.rows import (
     ADVANTAGE,
-    BEHAVIOUR_LOGPROB,
+    INFERENCE_LOGPROB,
     OLD_LOGPROB,
     REFERENCE_LOGPROB,
     SAMPLE_LOG_RATIO,
@@ -223,7 +223,7 @@ class PolicyLoss(RecordingLoss):
         ratio is 1. That applies to untrained tokens and, with `decoupled`, to a batch's first
         update.
         """
-        channel = OLD_LOGPROB if self.config.decoupled else BEHAVIOUR_LOGPROB
+        channel = OLD_LOGPROB if self.config.decoupled else INFERENCE_LOGPROB
         stored = labels[..., channel]
         is_known = (labels[..., WEIGHT] > 0) & ~stored.isnan()
         return torch.where(is_known, stored, trainer_logprobs.detach())
@@ -324,7 +324,7 @@ class PolicyLoss(RecordingLoss):
         # Compute the importance ratio. For an untrained token, the trainer's own log-prob stands in
         # for the engine's. Its loss thus stays finite, and its weight of 0 cancels it.
         inference_logprobs = torch.where(
-            trained, labels_BAC[..., BEHAVIOUR_LOGPROB], trainer_logprobs.detach()
+            trained, labels_BAC[..., INFERENCE_LOGPROB], trainer_logprobs.detach()
         )
         old_logprobs = self.old_logprobs(trainer_logprobs, labels_BAC)
         if self.objective.sequence_level:

@@ -18,7 +18,7 @@ from torchtitan_rl_ft.trainer.titan import IGNORE_INDEX
 # Channels of the labels. Everything the loss needs travels in that one tensor, which TorchTitan
 # cuts into chunks along with the logits. float32 holds token ids exactly up to 2**24.
 CHANNELS = 7
-TARGET, WEIGHT, ADVANTAGE, BEHAVIOUR_LOGPROB, REFERENCE_LOGPROB, SAMPLE_LOG_RATIO = range(6)
+TARGET, WEIGHT, ADVANTAGE, INFERENCE_LOGPROB, REFERENCE_LOGPROB, SAMPLE_LOG_RATIO = range(6)
 OLD_LOGPROB = 6  # the trainer's own before the batch's first update; NaN in that update
 
 
@@ -74,7 +74,7 @@ def token_labels(batch: SealedBatch, tokens: np.ndarray) -> np.ndarray:
     labels[:, TARGET] = np.where(mask, a["tokens"][tokens], IGNORE_INDEX)
     labels[:, WEIGHT] = np.where(mask, a["weights"][tokens], 0.0)
     labels[:, ADVANTAGE] = a["advantages"][samples]
-    labels[:, BEHAVIOUR_LOGPROB] = np.where(mask, logprobs, 0.0)
+    labels[:, INFERENCE_LOGPROB] = np.where(mask, logprobs, 0.0)
     labels[:, OLD_LOGPROB] = np.nan
     if TEACHER_LOGPROBS in a:
         labels[:, REFERENCE_LOGPROB] = a[TEACHER_LOGPROBS][tokens]
