@@ -58,7 +58,7 @@ def test_without_a_journal_a_kept_session_says_that_nothing_is_replayed(
     session()
     lines = Session(job(home, GOOD, "--rollout.session_id", "s", *argv)).exit_messages()
     assert "serving session s is kept for" in lines[0]
-    replay = "rollout.journal = false: the batches and prompts of this run cannot be replayed"
+    replay = "rollout.journal = false: the batches and prompts of this run cannot be restored"
     assert any(replay in line for line in lines) is told
 
 

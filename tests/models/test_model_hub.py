@@ -110,7 +110,7 @@ def test_a_kl_reference_is_compared_with_a_model_that_is_not_downloaded_yet(
 ):
     monkeypatch.setattr(supervisor, "run_job", lambda *_: 0)
     keys = [command, "rl_ft_debug.toml", "--model.hf_assets_path=acme/tiny", "--rl.kl_coef=0.1"]
-    keys += ["--model.flavor=hf", "--job.dump_folder=run", *["--quick"] * (command == "check")]
+    keys += ["--model.flavor=hf", "--job.dump_folder=run"]
     deeper = make_tiny_model("deeper", 0, TinySpec(layers=3))
     assert cli.main([*keys, f"--rl.kl_reference={deeper}"]) == {"check": 0, "run": 2}[command]
     assert "it has 3 layers, but the trained model has 2" in capsys.readouterr().err

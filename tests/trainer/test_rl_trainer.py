@@ -463,6 +463,11 @@ def test_a_trainer_refuses_a_kl_reference_that_it_could_load_only_in_part(run, t
         run.set(rl__kl_coef=0.1, rl__kl_reference=deeper).build()
 
 
+def test_a_missing_kl_reference_is_no_error_of_the_configuration(run, tmp_path):
+    with pytest.raises(FileNotFoundError, match="unmounted"):
+        run.set(rl__kl_coef=0.1, rl__kl_reference=tmp_path / "unmounted").build()
+
+
 def test_the_initial_adapter_stays_the_kl_reference_when_its_folder_is_gone(run, tmp_path):
     keys = {"checkpoint__enable": True, "rollout__placement": "colocated"}
     reference = start_from_an_adapter(run, tmp_path / "adapter", **keys)

@@ -317,7 +317,7 @@ class Session:
         resumes = self._resolved.sections.recovery.auto_continue_train
         flag = "" if resumes else " with --recovery.auto_continue_train"
         unreplayed = (
-            "rollout.journal = false: the batches and prompts of this run cannot be replayed, so "
+            "rollout.journal = false: the batches and prompts of this run cannot be restored, so "
             "the next job resumes from the newest checkpoint alone"
         )
         return [

@@ -283,8 +283,8 @@ class Replicas:
         hopeless = self._errors.one_erred(cause)
         if hopeless:
             cause += (
-                f", and {MAX_ERRORS - 1} rewinds named no group. Test their hardware, or add a "
-                "third group. If your optimizer is not deterministic, set "
+                f", and {MAX_ERRORS - 1} rewinds did not show which is wrong. Test their hardware, "
+                "or add a third group. If your optimizer is not deterministic, set "
                 "recovery.check_replica_state = false"
             )
         if hopeless or reports[0].at_exit:

@@ -168,7 +168,7 @@ def check_weights(folder: Path) -> None:
 
 
 def check_reference(folder: Path, policy: Architecture) -> dict[str, str]:
-    """Check that `folder` holds exactly the tensors of the policy, so it can be a KL reference.
+    """Check that a KL reference has all of the policy's tensors, and no others in its layers.
 
     Returns:
         The name of each tensor in `folder`, by the policy's name of it. They can differ, as in
@@ -180,6 +180,8 @@ def check_reference(folder: Path, policy: Architecture) -> dict[str, str]:
     """
     # Trainers read all safetensors files of the folder, not only those of its index.
     headers = {file.name: read_header(file) for file in glob(folder, "*.safetensors")}
+    if not headers:
+        raise ModelConfigError("it holds no safetensors files")
     stored = {policy.released_name(n): t for header in headers.values() for n, t in header.items()}
     expected = policy.tensor_shapes()
     _check_decoder(policy, stored, "the trained model")

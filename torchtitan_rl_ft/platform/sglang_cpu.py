@@ -148,8 +148,8 @@ def finish_imports(argv: Sequence[str], *more: str) -> None:
             more += sglang_smolvlm.MODULES
     for name in (*SERVER_MODULES, *more):
         importlib.import_module(name)
-    # On a CPU, SGLang collects garbage whenever it flushes its cache. Scanning the imported
-    # modules would add half a second to each weight update.
+    # On a CPU, SGLang collects garbage whenever it flushes its cache. Unless the imported modules
+    # were frozen here, scanning them would add half a second to each weight update.
     end_fast_imports()
 
 

@@ -92,7 +92,7 @@ def begin_fast_imports() -> None:
 
 
 def end_fast_imports() -> None:
-    """Turn the collector on again, and exempt the imported modules from all later collections."""
+    """Turn the collector on again, and freeze the imported modules, so that it skips them."""
     gc.freeze()
     gc.enable()
 

@@ -67,10 +67,13 @@ def reference(start: Start) -> Iterator[Finding]:
     from torchtitan_rl_ft.weights.initial import reference_names  # imports numpy
 
     with tempfile.TemporaryDirectory() as scratch:
-        source = source_folder(job) if start.is_real else preview_folder(job, Path(scratch))
+        if start.is_real or start.quick:  # `check --quick` fetches nothing
+            source = source_folder(job)
+        else:
+            source = preview_folder(job, Path(scratch))
         try:
             policy = read_architecture(source)
-        except ModelConfigError:  # a model of TorchTitan's registry needs no config.json
+        except ModelConfigError:  # the model is not on this host yet
             return
     try:
         reference_names(folder, policy)

@@ -134,7 +134,7 @@ def _warnings(record: dict[str, Any]) -> list[str]:
     for name, figures in record.get("sets", {"": record}).items():
         what = f"evaluation of {name}" if name else "evaluation"
         failures = (a.get("failed") for a in record["answers"] if a.get("set", "") == name)
-        why = next(filter(None, failures), "no answer could be judged")
+        why = next(filter(None, failures), "no answer could be scored")
         if not figures["prompts"]:
             why = "no prompts are held out, or all are too long"
         if figures["reward/mean"] is None:

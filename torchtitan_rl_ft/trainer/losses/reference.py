@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import os
 from pathlib import Path
 
 import torch
@@ -50,9 +51,12 @@ def _stored_names(adapter: BaseStateDictAdapter, directory: str) -> dict[str, st
     if not adapter.hf_assets_path or adapter.hf_assets_path == directory:
         return {}
     policy = read_architecture(adapter.hf_assets_path)
+    os.listdir(directory)  # A folder that cannot be read is no wrong model: a restart may help.
     try:
         return reference_names(Path(directory), policy)
     except ModelConfigError as e:
+        if isinstance(e.__context__, OSError):
+            raise e.__context__ from None
         raise ModelConfigError(f"{directory} must hold a model like the trained one: {e}") from e
 
 
