@@ -34,7 +34,8 @@ class Scale:
     usual: float = 0.0
     """The usual norm, or 0 until a step has set it."""
     _outlier: float = 0.0
-    """The largest norm of the previous step if it was beyond the limit, and otherwise 0."""
+    """The largest norm of the previous step if it was suspicious, and otherwise 0. It is kept
+    because two such steps in a row raise the usual norm."""
 
     def limit(self, norms: Sequence[float] = ()) -> float:
         """Return the norm from which a gradient is suspicious. Pass the `norms` of all shares of
@@ -42,7 +43,7 @@ class Scale:
         return self.factor * self._reference(norms) if self.factor else math.inf
 
     def is_absurd(self, norm: float, genuine: float = 0.0) -> bool:
-        """Return whether `norm` is so large that a group must not accept it on its own word.
+        """Return whether `norm` is so large that another process must confirm it before it is used.
 
         That means far beyond both this job's history and `genuine`, a norm that a second
         computation has confirmed.
@@ -53,8 +54,8 @@ class Scale:
     def learn(self, norms: Sequence[float]) -> None:
         """Update the usual norm from the shares' norms in a committed step.
 
-        A single step beyond the limit leaves the usual norm as it is. Two in a row set it to the
-        smaller of the two.
+        A single step with a suspicious norm leaves the usual norm as it is. After two such steps in
+        a row, the smaller of their two norms becomes the usual one.
         """
         largest, reference = max(norms, default=0.0), self._reference(norms)
         if not NOISE_NORM < largest < math.inf:
@@ -71,10 +72,10 @@ class Scale:
         self._outlier = 0.0
 
     def _reference(self, norms: Sequence[float]) -> float:
-        """Return the norm of which the limit is a multiple.
+        """Return the norm that `limit` multiplies by `factor`.
 
-        That is the usual norm. Without a history, it is the median of this step's `norms`, clamped
-        to an ordinary range.
+        That is the usual norm. Until a step has set that, it is the median of this step's `norms`,
+        clamped to an ordinary range.
         """
         low, high = ORDINARY_NORMS
         peers = median_low([n for n in norms if n > NOISE_NORM] or [math.inf])

@@ -2,9 +2,9 @@
 result.
 
 A *share* is one group's part of a batch. Its gradient is in doubt if it is not finite or is
-implausibly large (plausibility.py). Under `recovery.rerun_mode`, a second group computes each share
-too, and the share is also in doubt if the two disagree. The step is then refused, and in the next
-attempt all groups compute that share:
+implausibly large (plausibility.py). If `recovery.rerun_mode` is "validate_results", a second group
+computes each share too, and the share is also in doubt if the two disagree. The step is then
+refused, and in the next attempt all groups compute that share:
 
     a group is wrong again                    persistent error: it exits
     it was wrong only the first time          transient error: the second result counts
@@ -61,15 +61,16 @@ class Column(IntEnum):
     shares follow them."""
 
     TABLES = 0
-    """How many tables the group has judged for this batch with this quorum (`Case.tables`)."""
+    """How often the group has compared results for this batch with this quorum (`Case.tables`). A
+    group with another count than the rest has missed some evidence."""
     USUAL = 1
     """The group's usual gradient norm (`Scale.usual`)."""
     SUM = 2
     """The squared norm of this rank's gradient shards after the all-reduce between the groups."""
     INNER_NORM = 3
-    """In semi-sync training, the group's `InnerSteps.norm`."""
+    """In semi-sync training, the largest gradient norm that the group's inner steps applied."""
     INNER_ERROR = 4
-    """In semi-sync training, the group's `InnerSteps.erred`."""
+    """In semi-sync training, 1 if the group has discarded a wrong result of an inner step."""
 
 
 @dataclass(frozen=True)
@@ -95,8 +96,8 @@ class RerunFinding:
     what: str
     """The wrong result in words, to follow "trainer-1 computed"."""
     lasts: bool = True
-    """Whether the fault persists, so that the groups must exit. It is False if the second attempt
-    was right."""
+    """Whether the fault persists, so that the suspected groups must exit. It is False if the second
+    attempt was right."""
 
     def describe(self, quorum: Quorum) -> str:
         return f"{' or '.join(names(quorum, self.groups))} computed {self.what}"
@@ -136,27 +137,29 @@ class Case:
     key: object = None
     """The batch and the quorum members that the evidence is about."""
     tables: int = 0
-    """The number of tables judged so far. If the groups' counts differ, one of them has missed some
-    evidence."""
+    """How often this group has compared all groups' results for this batch. If the groups' counts
+    differ, one of them has missed some evidence."""
     disputes: dict[int, _Dispute] = field(default_factory=dict)
     """The open dispute of each optimizer update, by the update's index within the batch."""
     split: bool = False
     """Whether the groups have already disagreed once about a semi-sync inner step, without a
-    majority."""
+    majority. A second such disagreement makes all groups exit."""
     genuine: float = 0.0
     """The largest implausible norm that a second computation has confirmed as real."""
     suspicions: int = 0
     """How often a result was put in doubt since the last commit."""
     since_s: float = math.inf
-    """The monotonic time from which the cost of suspicions has not been reported yet, or infinity
-    before the first one."""
+    """The monotonic time from which `take_lost_s` counts the time lost to recomputing. It is
+    infinity until a result is first put in doubt."""
     norms: dict[int, list[float]] = field(default_factory=dict)
-    """The gradient norm of each share, by the index of the optimizer update."""
+    """The gradient norm of each share, by the index of the optimizer update. After a commit, the
+    usual norm is learned from these."""
     difference: float = 0.0
     """The largest relative difference between two groups' gradient norms for the same share."""
 
     def suspect(self) -> None:
-        """Count a suspicion, and start timing its cost unless that has already begun."""
+        """Count a result that was put in doubt, and start measuring the time lost to recomputing,
+        unless that has already begun."""
         self.suspicions += 1
         self.since_s = min(self.since_s, time.monotonic())
 
@@ -251,9 +254,10 @@ def right_result(votes: Mapping[int, Fingerprint], limit: float) -> Fingerprint 
     """Choose the correct one among the groups' results for one share, or return None if nothing
     shows which it is.
 
-    The majority's result wins. Without a majority, a plausible result wins if all others are
-    implausible and far larger. Being the smallest is not enough, because a fault can also shrink a
-    gradient that really is large. Norms below `limit` are plausible.
+    The majority's result wins, but non-finite or grossly large results cannot outvote a plausible,
+    nonzero gradient. Without a majority, a plausible result wins if all others are implausible and
+    far larger. Being the smallest is not enough, because a fault can also shrink a gradient that
+    really is large. Norms below `limit` are plausible.
     """
     smallest = min(votes.values(), key=lambda vote: vote.norm)
     differing_norms = (vote.norm for vote in votes.values() if not vote.same(smallest))
@@ -351,8 +355,8 @@ class Rerun:
         self._client = client
         self._digest = ""
         self._errors: Counter[int] = Counter()
-        """This process's transient errors so far, by step. The count lets the ledger tell a new
-        error from a repeated request."""
+        """This process's transient errors so far, by step. Each report includes the count, so that
+        the ledger can tell a new error from a report that was sent twice."""
 
     def begin(self, batch: tuple[Version, int, str], quorum: Quorum) -> None:
         """Start an attempt, and discard the evidence if the batch or the quorum's members have
@@ -374,8 +378,8 @@ class Rerun:
     def shares(self, step: int, groups: int, rank: int, update: int = 0) -> list[int]:
         """Return the shares that the group with this quorum rank must compute besides its own.
 
-        These are the disputed shares, if there are any. Otherwise, under `recovery.rerun_mode`, it
-        is the share of the previous group in the quorum.
+        These are the disputed shares, if there are any. Otherwise, if `recovery.rerun_mode` is on,
+        it is the share of the previous group in the quorum, every `rerun_interval` steps.
         """
         dispute = self.case.disputes.get(update)
         if dispute and dispute.shares:
@@ -390,8 +394,8 @@ class Rerun:
         """Return this rank's cells of the table: the `Column` values, and then a fingerprint for
         each share.
 
-        `computed` has the shares that this group has computed. `sum_square` is the value of
-        `Column.SUM`.
+        `computed` has the shares that this group has computed. `sum_square` is the squared norm of
+        this rank's gradient shards after the all-reduce.
         """
         inner = self.inner or InnerSteps()
         cells = np.zeros((groups, COLUMNS))
@@ -440,8 +444,8 @@ class Rerun:
         return ruling
 
     def second_opinion(self, quorum: Quorum, norm: float) -> Ruling:
-        """Refuse an absurd `norm` if this group is alone, so that another process computes it
-        first.
+        """Refuse an absurdly large gradient `norm` if this group is alone, so that another process
+        computes the gradient before it is used.
 
         The group waits for a lost peer to return, which is the best check. Failing that, it
         restarts, and its new process repeats the computation. The ruling is empty if the norm may
@@ -469,8 +473,8 @@ class Rerun:
         return self.link.ask(request)
 
     def on_commit(self) -> Case:
-        """Learn the usual norm from the committed batch, and return its case. The next batch starts
-        a new case."""
+        """Learn the usual norm from the committed batch, and return the evidence (`Case`) from all
+        attempts at it. The next batch starts without evidence."""
         self.scale.learn([norm for of_update in self.case.norms.values() for norm in of_update])
         closed, self.case = self.case, Case()
         return closed
@@ -478,8 +482,8 @@ class Rerun:
     def _take_in(self, head: np.ndarray, results: Results) -> None:
         """Update this group's state from the table, so that all groups judge from the same evidence
         and usual norm."""
-        # The counts differ if a group has missed a table. Its evidence is then incomplete, so all
-        # groups start over.
+        # The groups' counts of comparisons differ if one group has missed an attempt's results. Its
+        # evidence is then incomplete, so all groups discard theirs.
         if np.ptp(head[:, Column.TABLES]):
             self.case = Case(self.case.key, suspicions=self.case.suspicions)
         self.case.tables += 1
@@ -499,13 +503,13 @@ class Rerun:
         case.norms[update] = norms
         findings = judge(first.results, results, self.limit(norms))
         shares = disputed(results) if self.validates or first.shares else []
-        # A lone group has only its own first result to agree with, and any finding means that the
-        # two differ.
+        # A lone group can compare its second result only with its own first one, so any finding
+        # means that those two results differ.
         contradicts_itself = len(norms) == 1 and bool(findings)
         agreed = [] if contradicts_itself else [s for s in first.shares if s not in shares]
         largest = max((norms[s] for s in agreed), default=0.0)
-        # An implausible norm that has come back is real, unless it is not finite or needs a second
-        # opinion.
+        # An implausible norm that the second computation has reproduced is accepted as real, unless
+        # it is not finite, or another process must first confirm it.
         if largest >= self.limit(norms):
             ruling = self.second_opinion(quorum, largest)
             if ruling.dispute or math.isinf(largest):

@@ -74,7 +74,8 @@ class Replicated:
     it should have after the real update."""
     one_update: bool
     """Whether a step has a single optimizer update, so that all its gradients come from the
-    previous step's weights."""
+    previous step's weights. Only then can checksums show that those weights were equal in all
+    groups."""
 
 
 class StateCheck:
@@ -90,8 +91,8 @@ class StateCheck:
         initial weights."""
 
     def for_joiner(self) -> dict[str, Any]:
-        """Return this group's checksums, which a group that heals from it passes to its own
-        `healed`."""
+        """Return this group's checksums, to send along with its state in a heal. The receiving
+        group passes them to `healed`."""
         return {}
 
     def healed(self, donor: dict[str, Any]) -> None:
@@ -126,8 +127,8 @@ class StateCheck:
         """Check that the weights still match their checksums, and raise `StateCorrupt` if they do
         not.
 
-        The optimizer's state is included if hashing it is cheap, or if the groups have differed
-        lately.
+        The optimizer's state is included if hashing it is cheap, or if the groups' checksums have
+        differed in a recent step.
         """
 
     def verify_if_cheap(self) -> None:
@@ -150,7 +151,7 @@ class StateCheck:
         """Before the save at an exit, compare what the last comparison has left out, such as a
         large optimizer state.
 
-        A later call of `flaw` returns the result.
+        If the comparison finds a fault, a later call of `flaw` returns it.
         """
 
 
@@ -174,18 +175,21 @@ class ChecksumCheck(StateCheck):
         """The checksums that the tensors should have now. They differ from `_committed` only
         between the updates of one step, and are empty if they were not taken there."""
         self._parent = ""
-        """A digest of the weights from which the last committed step started."""
+        """A digest of the weights from which the last committed step started. It shows the ledger
+        whether all groups computed that step's gradients from the same weights."""
         self._changed: list[str] = []
         """The names of the tensors that this rank has found changed. The other ranks learn of them
         at the next verification."""
         self._doubted = False
-        """Whether an update has given another result than its rehearsal on copies."""
+        """Whether an optimizer update has given another result than the same update on copies of
+        the tensors. If the groups then differ, this points to this group as the wrong one."""
         self._inherited = False
         """Whether the state was already corrupt when it arrived from a peer."""
         self._uncompared = False
         """Whether the last update still has to be compared with the other groups'."""
         self._with_optimizer = False
-        """Whether the checksums of the optimizer's state were included for the last commit."""
+        """Whether the checksums of the optimizer's state were included for the last commit. If not,
+        that state is compared before the save at an exit."""
         self._bad_heals = 0
         """How often a corrupt state has arrived from a peer since the last commit."""
         self._update_s = 0.0
@@ -270,8 +274,8 @@ class ChecksumCheck(StateCheck):
 
     @property
     def _careful(self) -> bool:
-        """Whether the groups have differed lately. Each update is then computed twice, which is
-        slower, but shows which group is the wrong one."""
+        """Whether the groups' checksums have differed in a recent step. Each update is then
+        computed twice, which is slower, but shows which group is the wrong one."""
         return self._ledger.state.step < self._ruling.careful_until
 
     def _check(self, *, with_optimizer: bool) -> None:
@@ -341,7 +345,7 @@ class ChecksumCheck(StateCheck):
         logger.error("%s", cause)
         if inherited:
             self._bad_heals += 1
-        # The first corrupt copy from a peer does not count as an error of this group.
+        # The first corrupt state that arrives from a peer does not count as this group's error.
         excused = inherited and self._bad_heals == 1
         request = CorruptRequest(self._ledger.client.member, step, tensor, rank, cause, excused)
         self._ruling = self._link.ask(functools.partial(self._tell_ledger, request))

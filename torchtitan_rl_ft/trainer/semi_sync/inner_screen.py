@@ -41,8 +41,8 @@ class InnerScreen:
     def __init__(self, rerun: Rerun, window: object = None) -> None:
         self._rerun, self.window = rerun, window
         self.doubted, self.doubted_norm = NO_SAMPLES, 0.0
-        """The samples and the gradient norm of the worst inner step that was left out, and has not
-        been judged yet."""
+        """The samples and the gradient norm of the worst inner step that was left out as
+        implausible. They are kept until all groups have computed those samples."""
         self._applied = 0.0
         """The largest norm among the gradients that were applied."""
         self._erred = False
@@ -51,7 +51,8 @@ class InnerScreen:
         """Whether a non-finite result was left out. It counts as this group's error unless the
         samples turn out to cause it."""
         self._absurd_before = False
-        """Whether an absurdly large norm has already been judged once in this window."""
+        """Whether an absurdly large norm has already occurred in this window. Such a norm may be
+        accepted as real only when it occurs again."""
         self._failed: set[str] = set()
         """The names of the groups whose inner steps have failed in this window."""
 
@@ -86,19 +87,20 @@ class InnerScreen:
         self._unexplained |= math.isinf(norm)
 
     def is_news(self, failed: Sequence[str]) -> bool:
-        """Record the groups whose inner steps have `failed`, and return whether any of them is new
-        in this window."""
+        """Record the groups whose inner steps have `failed`, and return whether any of them has
+        failed for the first time in this window."""
         news = not self._failed.issuperset(failed)
         self._failed.update(failed)
         return news
 
     def judge(self, quorum: Quorum, suspect: int, seen: float, norms: Sequence[float]) -> Ruling:
-        """Rule on a doubted inner step, after all groups have computed its samples from the base.
+        """Rule on a doubted inner step, after all groups have computed its samples from the base,
+        the weights at the window's start.
 
         Args:
             quorum: The groups that took part.
             suspect: The quorum rank of the group that left the step out.
-            seen: The gradient norm that this group saw in the inner step.
+            seen: The gradient norm that the suspected group saw in the inner step.
             norms: The norm that each group has now computed from the base, by quorum rank.
 
         Returns:
@@ -119,9 +121,9 @@ class InnerScreen:
             what = f"{in_words(seen)} (recomputed norm: {right.norm:.3g}), and was wrong again"
             finding = RerunFinding(Verdict.PERSISTENT, (suspect,), what)
             return Ruling([finding], finding.describe(quorum))
-        # A spike that the base does not show can still be real, because earlier inner steps had
-        # moved the weights. But an absurd spike is accepted only if it occurs a second time, after
-        # those steps were discarded.
+        # A large norm that does not recur on the weights of the window's start can still be real,
+        # because earlier inner steps had moved the weights. But an absurdly large norm is accepted
+        # only if it occurs a second time, after those steps were discarded.
         absurd = rerun.scale.is_absurd(seen) and seen >= FAR_RATIO * right.norm
         must_return = absurd and not self._absurd_before
         genuine = seen if math.isfinite(seen) and not must_return else 0.0
@@ -141,8 +143,8 @@ class InnerScreen:
         return InnerSteps(self._applied, self._erred or self._unexplained)
 
     def reported(self) -> None:
-        """Clear the error flags once all groups have read the `account`, so that each error is
-        reported only once."""
+        """Clear the error flags once all groups have received them from `account`, so that each
+        error is reported only once."""
         self._erred = self._unexplained = False
 
 
