@@ -136,7 +136,7 @@ class Learner:
             RuntimeError: If the checkpoint belongs to another history.
         """
         # Send heartbeats during the load, because the other groups wait for a restoring group only
-        # while they know that it is alive.
+        # while they know that this group is alive.
         loading = LiveBeats(self.client)
         if self.link.is_leader:
             loading.start(self.progress.state.version, "attach")

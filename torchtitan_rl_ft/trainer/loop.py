@@ -165,8 +165,8 @@ class Loop:
             self._start_over()
 
     def _start_over(self) -> None:
-        """Replace a corrupt state as a new process would: heal from a peer if there is one, or else
-        load a checkpoint."""
+        """Replace a corrupt state: load the checkpoint or the initial weights that the ledger
+        names. If a peer is further ahead, this group then heals from it."""
         self.turns.take()
         self.phases.enter("attach")
         self.learner.drop_state()
@@ -183,8 +183,8 @@ class Loop:
             # If the ledger was unreachable after the last update, compare its checksums now.
             self.state_check.compare()
             quorum = self.recovery.form_quorum(force_heal=ready.heal)
-            # With torchft, the group took its devices back when the quorum formed, before any heal.
-            # This call matters when fault tolerance is off.
+            # With torchft, a colocated group has already taken its devices back from the engines
+            # when the quorum formed. This call does so when fault tolerance is off.
             self.turns.take()
             answer, nonce = self.ledger.begin(quorum, self.attempt.can_keep)
             if answer.batch is None:
@@ -203,7 +203,7 @@ class Loop:
                 result = self._train(work)
             except StateCorrupt:
                 # The corruption was found before the all-reduce, so the other groups are unharmed.
-                # They still expect this group in that collective.
+                # They still expect this group in that collective, so it joins with zeros.
                 self._abstain(batch, quorum)
                 raise
             if result.committed:
@@ -262,7 +262,7 @@ class Loop:
         """Make the training state usable between two steps.
 
         A colocated group moves its state back to its devices. A group that skipped loading its
-        weights, but was never healed, loads them now.
+        weights because it expected a heal, which never came, loads them now.
         """
         self.turns.take()
         self.recovery.load_if_skipped()
@@ -283,7 +283,8 @@ class Loop:
         self.turns.release()
 
     def _train(self, work: Work) -> Result:
-        """Run one attempt up to the vote. Before the run's first step, also check the model."""
+        """Run one attempt up to the vote. Before the run's first step, also compare the trainer's
+        model with the engines'."""
         if self.state.step == 0:
             self.state_check.verify()
             self.check_model(work.batch)

@@ -31,7 +31,7 @@ class MicroBatcher:
         multiple: Each row is padded to a multiple of this length.
         shortest: Each row is padded to at least this length.
         fill: Whether rows use all of their room. If False, a row has room only for `rows` samples
-            of the batch's greatest length, which saves memory.
+            as long as the batch's longest (but for at least `seq_len` tokens), which saves memory.
         fixed: Whether every row is padded to the same length.
         limit: The greatest number of tokens in a row of several samples, or 0 for no limit. It is
             set after a pass has run out of memory.
@@ -117,7 +117,8 @@ class MicroBatcher:
 def _first_fit(batch: SealedBatch, view: np.ndarray, inputs: np.ndarray, capacity: int) -> Plan:
     """Plan rows by putting each sample, longest first, into the first row that has room for it.
 
-    Such rows are fuller than rows that are filled in the view's order, but share fewer prefixes.
+    `view` has the indices of one rank's samples. Such rows are fuller than rows that are filled in
+    that order, but their samples share fewer prefixes.
     """
     sizes = inputs[view]
     used = np.zeros(len(view), np.int64)

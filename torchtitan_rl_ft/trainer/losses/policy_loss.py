@@ -14,10 +14,10 @@ Each token has up to four log-probs:
 Dimension key: B = 1 row, A answer tokens, V vocabulary, C label channels (`rows.py`). A per-token
 tensor without a suffix has the shape [B, A].
 
-The ratio is clipped against the trainer's own log-probs by default, because a bfloat16 engine's
-rounding alone clipped 77 % of the tokens of a GSPO job (`python -m benchmarks.bfloat16`). The trust
-region is off by default, because the tiny model gained 11 % less reward with it in short async runs
-(`python -m benchmarks.trust_region`).
+A job uses `decoupled` by default, and so clips against the trainer's own log-probs. Against a
+bfloat16 engine's log-probs, rounding alone clipped 77 % of the tokens of a GSPO job
+(`python -m benchmarks.bfloat16`). The trust region is off by default, because the tiny model gained
+11 % less reward with it in short async runs (`python -m benchmarks.trust_region`).
 """
 
 from __future__ import annotations
@@ -65,7 +65,8 @@ class Stat(IntEnum):
 
     Attributes:
         TOKENS: The number of trained tokens.
-        ABS_LOGPROB_DIFF: The absolute difference between the trainer's and the inference log-prob.
+        ABS_LOGPROB_DIFF: The absolute difference between the trainer's log-prob (with `decoupled`,
+            the old one) and the inference log-prob.
         RATIO: The importance ratio, after the cap.
         CLIPPED: The number of tokens whose ratio is outside the clip range.
         KL: The estimate of the KL divergence to the reference policy or the teacher.
@@ -167,8 +168,8 @@ class PolicyLoss(RecordingLoss):
     def compute(self, pred: torch.Tensor, labels: torch.Tensor) -> tuple[torch.Tensor, ...]:
         """Return the loss, the statistics and the trainer's log-probs for one chunk of logits,
         without recording them."""
-        # A chunk of labels keeps the strides of its whole row, and a compiled loss would be
-        # compiled again for each row length. The copy has regular strides.
+        # A chunk of labels keeps the strides of its whole micro-batch, so a compiled loss would be
+        # compiled again for each micro-batch length. The copy has regular strides.
         labels = labels.clone(memory_format=torch.contiguous_format)
         loss, stats, logprobs = self.fn(pred, labels)
         return loss, stats, logprobs
@@ -206,7 +207,8 @@ class PolicyLoss(RecordingLoss):
     def take_logprobs(self) -> torch.Tensor:
         """Return the log-probs that were recorded since the last call, and forget them.
 
-        The result has one line for each call of the loss, and is 0 for tokens that are not trained.
+        The resulting tensor has one row for each call of the loss, and is 0 for tokens that are not
+        trained.
         """
         taken, self._logprobs = self._logprobs, []
         return torch.cat(taken)

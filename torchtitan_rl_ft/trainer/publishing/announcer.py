@@ -77,7 +77,8 @@ class Announcer:
         Args:
             ranks: For each rank, its weight server's index and its host name (`nodes` and `hosts`
                 in `ReserveRequest`).
-            copy: Whether this group only offers a copy for its own node, while another publishes.
+            copy: Whether this group only offers to write a copy for its own node, while another
+                group publishes the version.
 
         Returns:
             The uploads. The list is empty if serving declines a copy. The result is None if serving
@@ -95,7 +96,8 @@ class Announcer:
         self._call(CopyRequest(upload, manifest, writer, deadline_s, self._job_id), deadline_s)
 
     def announce(self, version: Version, nbytes: int, **weights: Any) -> int:
-        """Tell serving that `version` is written, and return the number that it gets.
+        """Tell serving that `version` is written, and return the version number that serving
+        assigns to it.
 
         `weights` are the fields of `PublishRequest` that say where the weights are.
         """

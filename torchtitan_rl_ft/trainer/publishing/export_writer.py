@@ -1,14 +1,14 @@
 """Writes the files of an export (a Hugging Face model folder), with all ranks of a group at once.
 
 trainer/step/export.py calls this when the ledger orders an export. Rollout then adds the export's
-record and moves the folder into place (export/writer.py).
+record (export.json) and moves the folder into place (export/writer.py).
 
 Rank 0 creates the files at their full size. Each rank then writes its own bytes into them: its
 shards of the current weights, or with LoRA its share of the merged tensors. The ranks may be on
 several nodes of a network file system, so they use `pwrite`, and map no file.
 
-The weights therefore bypass the head, which moved less than 0.3 % of an export's bytes
-(`python -m benchmarks.large_job --part export`).
+The weights therefore bypass the cluster's head node, which moved less than 0.3 % of an export's
+bytes (`python -m benchmarks.large_job --part export`).
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ class ExportWriter:
         self._buffer_bytes = job.sections.rollout.publish_buffer_mb * 2**20
 
     def write(self, order: ExportOrder) -> None:
-        """Write all files of the export except its record into the order's folder, and sync them.
+        """Write all files of the export except export.json into the order's folder, and sync them.
 
         With LoRA, the order says whether to write the adapter alone or the merged model. Raises
         ExportError or Preempted, on all ranks.
@@ -100,7 +100,8 @@ class ExportWriter:
             files.raise_if_failed()
 
         # Write in rounds, with all ranks waiting for each other after each. A rank with a slow disk
-        # then cannot make the others' all-gather time out. Ranks with fewer rounds add empty ones.
+        # then cannot make the others' all-gather time out. Ranks with fewer rounds add empty
+        # rounds.
         rounds = list(_rounds(plan, tensors, self._buffer_bytes))
         missing = max(link.gather(len(rounds))) - len(rounds)
         rounds += missing * [replace(plan, own=[], gathered=[])]
@@ -113,7 +114,8 @@ class ExportWriter:
         )
 
     def _write_merged(self, folder: Path, factors: Factors) -> None:
-        """Merge the LoRA adapter into the base model and write it, each rank some tensors.
+        """Merge the LoRA adapter into the base model, and write the merged model. Each rank handles
+        some of the tensors.
 
         The base weights are read from the model's files, because those in memory may have been
         rounded.
@@ -262,8 +264,8 @@ def _write_at(path: Path, offset: int, data: memoryview) -> None:
 def _rounds(plan: ShardPlan, tensors: Tensors, buffer_bytes: int) -> Iterator[ShardPlan]:
     """Divide `plan` into smaller plans, in each of which all all-gathers precede the writes.
 
-    The first has this rank's own shards and needs no all-gather. Each of the others gathers one
-    batch of tensors and then writes it.
+    The first plan has this rank's own shards and needs no all-gather. Each of the others gathers
+    one batch of tensors and then writes it.
     """
     yield replace(plan, gathered=[])
     parts = {part.name: part for part in plan.gathered}

@@ -120,10 +120,11 @@ class PolicyPublisher:
         self._nbytes: dict[torch.dtype | None, int] = {}
         self.engine_dtype = functools.cache(self._announcer.engine_dtype)
         self._unannounced: dict[Version, dict[str, Any]] = {}
-        """The announcement of a written folder that serving has not confirmed, for a retry."""
+        """The arguments of `Announcer.announce` for a version that is on disk, but that serving has
+        not confirmed. A retry sends them again instead of rewriting the folder."""
 
     def publish(self, version: Version, on_progress: Callable[[], None] = lambda: None) -> int:
-        """Write the current weights as `version`, and return the number that serving gave it.
+        """Write the current weights as `version`, and return the version number from serving.
 
         The parameters are not read after this returns, so training can continue while serving
         verifies the version and the engines load it.
@@ -150,13 +151,13 @@ class PolicyPublisher:
     def copy(self, version: Version) -> None:
         """Write a version that another group publishes into this node's weight server.
 
-        That saves the node's engines a transfer. Nothing is written if serving declines the offer.
-        This raises the same errors as `publish`.
+        The engines on this node then need no transfer from another node. Nothing is written if
+        serving answers that the node needs no copy. This raises the same errors as `publish`.
         """
         if self._settings.transport != "nixl":
             return
         dtype = self._dtype()
-        # Cache the size, so that later offers which serving declines need not read the tensors.
+        # Cache the size, so that a later call need not read the tensors if serving wants no copy.
         if dtype not in self._nbytes:
             self._nbytes[dtype] = self._uploader.plan(self._weights.tensors(), dtype).image.nbytes
         nbytes = self._nbytes[dtype]
@@ -171,7 +172,8 @@ class PolicyPublisher:
     def _ranks(self) -> list[tuple[int, str]]:
         """Each rank's weight server index and host name. The first access is a collective.
 
-        The index matters only on a single host, where rank r of group g uses weight server g + r.
+        The index matters only on a single host, where rank r of group g uses weight server g + r,
+        modulo the number of servers.
         """
         own = self._settings.replica_id + self._link.rank, socket.gethostname()
         return self._link.gather(own)

@@ -56,7 +56,8 @@ class Uploader:
         dtype: torch.dtype | None = None,
         merge: Merge | None = None,
     ) -> tuple[Manifest, list[tuple[Upload, list[int]]]]:
-        """Write this rank's shards into its entry of `uploads`, which has one entry per rank.
+        """Write this rank's shards into the shared-memory file that serving has reserved for this
+        rank. `uploads` names one such file per rank.
 
         When this returns, all ranks have finished writing. Each error is raised on all ranks.
 

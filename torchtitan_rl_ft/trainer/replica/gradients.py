@@ -79,7 +79,7 @@ def _start_in_place(
 ) -> Callable[[], None]:
     """Start summing each gradient of `bucket`, and return a function that waits for the sums.
 
-    Only a gradient that is not contiguous is copied, and that function copies its sum back.
+    A gradient that is not contiguous is summed on a copy, which the returned function copies back.
     """
     dense = [g.contiguous() for g in bucket]
     waits = [all_reduce(g.view(-1)) for g in dense]

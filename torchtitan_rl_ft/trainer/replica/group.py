@@ -72,7 +72,8 @@ def _member_prefix(replica_id: int) -> str:
 
 
 def epochs_of(members: list[str]) -> list[str]:
-    """Return the epochs that these members' ids contain. Only members on a cluster have one."""
+    """Return the epoch in each of these torchft ids. An epoch identifies one start of a trainer
+    process, and exists only on a cluster."""
     return [member.split(":")[1] for member in members if member.count(":") > 1]
 
 
@@ -120,8 +121,8 @@ class Quorum:
         participants: The number of groups that take part.
         rank: This group's position among them, or None if it does not take part.
         quorum_id: The id that the lighthouse gave to this quorum.
-        members: torchft's id of each group, as "<replica name>:<process id>", in the order of their
-            ranks.
+        members: torchft's id of each group, in the order of their ranks. An id starts with
+            "<replica name>:", and ends in a random part that is new for each process.
         must_heal: Whether this group was behind when the quorum formed.
         heal: Describes the heal, if this group has loaded a peer's state.
     """
@@ -214,7 +215,8 @@ class ReplicaGroup(TorchFTManager):
         """The id that the lighthouse gave to the last quorum."""
 
         self.collective_failed = False
-        """Whether an error, such as a failed all-reduce, was reported before the last vote."""
+        """Whether an error, such as a failed all-reduce, was reported before the last vote. If so,
+        `Recovery` writes a flight record of the collectives."""
 
     @property
     @override
@@ -361,8 +363,8 @@ class ReplicaGroup(TorchFTManager):
             try:
                 self._deadline.check()
             except TimeoutError:
-                # The deadline asks the ledger before it expires, and the quorum may have formed in
-                # the meantime. Then the timeout is ignored.
+                # Before `check` raises, it asks the ledger whether other groups are still at work,
+                # and the quorum may have formed during that request. Then the timeout is ignored.
                 if self._client.latest is None:
                     raise
 
@@ -370,8 +372,8 @@ class ReplicaGroup(TorchFTManager):
         return self.hooks.is_complete(key, list(_replica_ids(members).values()))
 
     def _on_quorum(self) -> None:
-        """Run the hook for a new quorum, and enter the `around_heal` context if any member is
-        behind. `start_quorum` leaves that context."""
+        """Run the hook for a new quorum, and enter the `around_heal` context if any group is
+        behind, and so must heal. `start_quorum` leaves that context."""
         self.hooks.on_quorum()
         latest = self._client.latest if self._client else None
         if latest is not None and latest.max_world_size < latest.replica_world_size:
@@ -544,7 +546,7 @@ class ReplicaGroup(TorchFTManager):
 
     def find_slow(self, quorum: Quorum, since_s: float) -> None:
         """Remember the peers that are still computing, if an all-reduce that began at `since_s` may
-        have timed out on them.
+        have timed out on them. The next all-reduce then first waits until they are ready.
 
         `around_sum` does this by itself. Call it after a failed all-reduce that ran in the
         background.

@@ -80,8 +80,8 @@ class Update:
     routes: Routes | None = None
     reruns: list[int] | None = None
     """The quorum ranks of the other groups whose shares this group computes too, as a check. The
-    list is fixed when the old log-probs are computed, because only these shares have them, whatever
-    the guards decide after an earlier update. If it is None, the guards choose."""
+    list is fixed before the batch's first update, because old log-probs are computed only for these
+    shares. If it is None, the guards choose the shares."""
 
     def relabel(self, rows: MicroBatch) -> None:
         """Adapt a micro-batch's labels to this update, in place: rescale the loss weights so that
@@ -220,9 +220,8 @@ class Attempt:
     cost of a second copy of the gradients."""
 
     max_norm: float | None
-    """The norm to which gradients are clipped, if this rank holds the whole gradients. Clipping
-    then reuses the norms that the guards have computed. If it is None, the model clips the
-    gradients."""
+    """The norm to which gradients are clipped, if they are not sharded across ranks. Clipping then
+    reuses the norms that the guards have computed. If it is None, the model clips the gradients."""
 
     is_recalled: Callable[[], bool]
     """Returns whether the ledger wants this attempt abandoned, so that a new group can take a share
@@ -231,9 +230,11 @@ class Attempt:
     _recalled: bool = False
     # `all_reduce` leaves the norm of each summed gradient here, and `check` clips with them.
     _norms: torch.Tensor | None = None
-    # This holds this attempt's own results if the all-reduce failed before it changed a gradient.
+    # If the all-reduce failed before it changed a gradient, this holds the rank's loss, log-probs
+    # and statistics, so that the retry need not compute them again.
     _unsummed: Computed | None = None
-    # The retry of a refused attempt keeps the survivors' shares, and may reuse their gradients.
+    # This is the last refused attempt. If a group was lost in it, the surviving groups keep their
+    # samples in the retry, and may reuse their gradients.
     _refused: _RefusedAttempt | None = None
 
     def plan(
@@ -241,7 +242,8 @@ class Attempt:
     ) -> Work:
         """Prepare an attempt at `batch` in `quorum`, and return its inputs.
 
-        This also decides whether the attempt can build on the refused attempt before it.
+        This also decides whether the attempt may reuse the shares and gradients of a refused
+        attempt before it.
         """
         self.guards.rerun.begin((version, batch.batch_id, digest), quorum)
         table = self.guards.table_shape(quorum)
@@ -250,8 +252,9 @@ class Attempt:
         if self._refused is not None:
             previous = self._refused.work
             same_inputs = (previous.claim.version, previous.claim.digest) == (version, digest)
-            # If a group has joined, kept gradients save no time, because the newcomer needs a whole
-            # pass. The survivors' all-reduce could even time out while they wait for it.
+            # If a group has joined, reusing the refused attempt's gradients saves no time, because
+            # the newcomer needs a whole pass. The survivors' all-reduce could even time out while
+            # they wait for it.
             has_newcomer = not set(quorum.members) <= set(previous.quorum.members)
             if not same_inputs or quorum.must_heal or has_newcomer:
                 self._refused = None
@@ -299,10 +302,12 @@ class Attempt:
             self.model.seed_step(work.update.index)
         shares = self._shares(work, work.rank)
         samples, loss, logprobs = self._compute(work, shares, self._check_recall)
-        # Another update follows, so this is a chance to notice a recall.
+        # Before another update follows, check whether the ledger wants the attempt abandoned, so
+        # that a new group can take a share.
         if not work.update.last:
             self._check_recall()
-        # The coverage proof must count the skipped samples once too, so each rank claims some.
+        # The coverage proof must count the skipped samples once too, so each rank reports a
+        # disjoint part of them as trained.
         shard = work.rank * self.dp.degree + self.dp.rank
         skipped = work.skipped[shard :: work.quorum.participants * self.dp.degree]
         return Local(np.concatenate([samples, skipped]), loss, logprobs, reruns, shares)
@@ -389,7 +394,7 @@ class Attempt:
         """
         self.phases.enter("commit")
         # Clipping is a collective inside the group, so a rank whose all-reduce has failed must take
-        # part too. That rank passes an infinite limit.
+        # part too. That rank passes an infinite limit, and so clips nothing.
         failed = self.group.errored() is not None
         max_norm = None if clip and not failed else math.inf
         norm = self._clip(max_norm)
@@ -563,8 +568,8 @@ class Attempt:
         return "" if error is None else f"{type(error).__name__}: {error}"
 
     def _check_recall(self) -> bool:
-        """Return whether the ledger has recalled this attempt, and remember a recall for
-        `all_reduce` and `check`."""
+        """Return whether the ledger wants this attempt abandoned, so that a new group can take a
+        share. Remember such a recall, so that `all_reduce` and `check` refuse the attempt."""
         self._recalled = self._recalled or self.is_recalled()
         return self._recalled
 
@@ -649,8 +654,9 @@ class Attempt:
     def _shares(self, work: Work, rank: int) -> list[Views]:
         """Return the shares that the group with this rank in the quorum computes.
 
-        That is normally one of the even shares of the batch. After a group was lost, each survivor
-        keeps its earlier share, and gets a part of the lost share as a second one.
+        That is normally one of the even shares of the batch. If a group was lost in the refused
+        attempt, and gradients may be kept (`can_keep`), each survivor keeps its earlier share, and
+        gets a part of the lost share as a second one.
         """
 
         def even(groups: int) -> list[Views]:

@@ -35,7 +35,8 @@ class Entry(IntEnum):
     Attributes:
         GROUPS: Each group that trains adds 1.
         ABSTAINED: Each group that joins the all-reduce without training adds 1.
-        STEP: Each group adds the step of its weights.
+        STEP: Each group adds the step of its weights. The sum shows whether all groups are at the
+            same step. The next two entries do the same for the history and the batch.
         HISTORY_HASH: Each group adds a hash of its weights' history id.
         BATCH_HASH: Each group adds a hash of its batch.
         NONCE: Each group adds a random number. The sum goes into the commit's history id.
@@ -169,8 +170,8 @@ def abstain(size: int, *, leader: bool) -> torch.Tensor:
 def check(total: torch.Tensor, claim: StepClaim, participants: int) -> StepTotals:
     """Verify the summed coverage vector `total`, and return the values that it carries.
 
-    Raises CoverageError unless `participants` groups made the same claim, and trained each of its
-    samples exactly once, and no other sample.
+    Raises CoverageError unless `participants` groups trained on the weights and the batch in
+    `claim`, with each of `claim.samples` exactly once, and no other sample.
     """
     vector = total.cpu().numpy().copy()
     require_same_claim(vector, claim, participants)

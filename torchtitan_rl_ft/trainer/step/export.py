@@ -34,9 +34,10 @@ class Exporter:
     def export(self, order: ExportOrder) -> None:
         """Write the export that `order` asks for, and report it to the ledger.
 
-        All ranks of the group call this together. Rollout uses only an export that is reported, and
-        orders any other again. The report therefore comes after the last check of the weights, so
-        that corrupt weights are never exported. Raises StateCorrupt if that check fails.
+        All ranks of the group call this together. Rollout uses an export only once it is reported,
+        and otherwise orders it again. The report therefore comes after the last check of the
+        weights, so that corrupt weights are never exported. Raises StateCorrupt if that check
+        fails.
         """
         self.ledger.phases.enter("export")
         if not self.state_check.compare():

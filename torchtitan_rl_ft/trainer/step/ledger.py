@@ -44,8 +44,8 @@ logger = logging.getLogger(__name__)
 POLL_S = 20.0
 SAVING_POLL_S = 1.0
 RETRY_DELAY_S = 0.2
-# A group waits only this long to hear whether its quorum is complete, because the other members may
-# have their answer, and be connecting to it already.
+# A group waits only this long for the ledger to say whether its quorum includes all ready groups.
+# The other members may already have that answer, and be waiting to connect to this group.
 QUORUM_DEADLINE_S = 5.0
 # Recovery waits for the list of dead groups, but can do without it, so the deadline is short.
 DEAD_GROUPS_DEADLINE_S = 0.5
@@ -136,7 +136,8 @@ class GroupLedger:
                     if self.claim_duty(PUBLISH):
                         on_publish()
                         # The first publish restarts the time limit, because it may be slow. Later
-                        # ones do not, or a publish that keeps failing would wait forever.
+                        # ones do not, or this group would wait forever while publishing keeps
+                        # failing.
                         if not published:
                             deadline.restart()
                         published = True

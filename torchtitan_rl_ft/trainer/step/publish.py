@@ -46,8 +46,8 @@ class WeightPublisher:
             self._copy()
 
     def _copy(self) -> None:
-        """Write the weights that another group publishes for the engines on this group's node,
-        which saves them a transfer between nodes."""
+        """While another group publishes the current weights, write a copy of them on this group's
+        node. The engines on this node then need no transfer from another node."""
         version = self.ledger.state.version
         self.ledger.phases.enter("publish")
         try:

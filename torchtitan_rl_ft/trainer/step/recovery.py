@@ -59,12 +59,14 @@ class Recovery:
     # This counts the consecutive refusals of one batch by the same members, for the limit
     # `max_commit_retries`.
     _refusals: int = 0
-    # This counts the refusals that the guards asked for, which that limit leaves out.
+    # This counts the refusals that the guards asked for in order to recompute a result. They do not
+    # count towards `max_commit_retries`.
     _free_refusals: int = 0
     # The members of a refused attempt are kept until the next quorum, whose event names the groups
     # that have left.
     _refused_members: list[str] = field(default_factory=list)
-    # This becomes True once this process has been in a quorum.
+    # This becomes True once this process has been in a quorum. A heal before that means a restart,
+    # and a later heal means that the group fell behind.
     _joined: bool = False
     # This is False if `attach` has skipped loading the weights, because it expects a heal.
     _loaded: bool = True
@@ -106,8 +108,9 @@ class Recovery:
     def heal_while_idle(self, donor: Donor) -> None:
         """Fetch the state of a group that is waiting for its batch, outside of any quorum.
 
-        A failed transfer leaves the tensors undefined. This group then attaches again, and heals in
-        the next quorum. Raises HealFailed if the donor is lost without closing its connection.
+        A failed transfer leaves the tensors undefined. This group then loads a valid state with
+        `attach`, and heals in the next quorum. Raises HealFailed if the donor is lost without
+        closing its connection.
         """
         assert self.group.idle_heal is not None
         self.phases.enter("quorum")
@@ -202,15 +205,17 @@ class Recovery:
             self.flight.write_in_background()
         self.guards.on_refusal(work.step, work.quorum, result.comparison)
         if result.kind is Refusal.RECALL:
-            # The ledger recalls the groups at most once per batch, so a recall needs no limit.
+            # The ledger interrupts a batch for a new group at most once, so this refusal need not
+            # count towards the limit on retries.
             return
         if pause_s := result.comparison.ruling.pause_s:
             # The guards wait for a peer or the ledger to check a suspicious gradient. That wait
             # does not count as a retry.
             time.sleep(pause_s)
             return
-        # The counts start over when the members change, so that a group that keeps joining and
-        # failing cannot end the healthy groups. torchft's own counter ignores the members.
+        # The counts of refusals start over when the members change, so that a group that keeps
+        # joining and failing cannot use up the healthy groups' retries. torchft's own counter
+        # ignores the members.
         refusal = (work.step, work.batch.batch_id, work.quorum.members)
         if refusal != self._last_refusal:
             self._last_refusal = refusal
