@@ -110,8 +110,9 @@ class Installer:
         await engine.pause(self._pause_mode, left_s())
         paused = clock.real()
         before = await engine.checksums(left_s()) if proof.kind == "witness" else []
-        # Released weights come back blank, so any load would change their checksums. Compare with
-        # the checksums from before the release instead.
+        # GPU memory that a colocated engine has released and resumed no longer holds the weights,
+        # so any load would change their checksums. Compare with the checksums from before the
+        # release instead.
         if weights_were_released:
             history.blank = before
             before = history.proved
@@ -138,11 +139,12 @@ class Installer:
     async def prove(
         self, engine: WeightTarget, numbered: NumberedVersion, proof: Proof
     ) -> Installed:
-        """Check that an engine of an earlier serving process holds `numbered`, and resume it.
+        """Check that an engine that an earlier serving process left running holds the version
+        `numbered`, and resume the engine.
 
-        That process may have died during an install, and its requests are aborted. This raises the
-        same errors as `install`. It also raises InstallFailed if the expected checksums are not
-        known yet.
+        That process may have died during an install. The requests that the engine still runs for it
+        are aborted. This raises the same errors as `install`. It also raises InstallFailed if the
+        expected checksums are not known yet.
         """
         start = clock.real()
         left_s = clock.Deadline(self._timeout_s).left_s

@@ -72,7 +72,8 @@ ALTERING_OPTIONS = (
     "--kt-",
 )
 """Prefixes of the SGLang options that may add, rename or convert parameters, or move them to a
-device with another hash function. An engine with such an option gets a witness proof."""
+device with another hash function. The checksums of an engine with such an option cannot be
+predicted, so it gets a witness proof."""
 
 _LANGUAGE_MATRIX = re.compile(
     r"(?!.*vis(ion|ual)).*((_proj\w*|embed_tokens)\.weight|\.w(13|2)_weight)"
@@ -108,10 +109,11 @@ class EngineLayout:
 
     @property
     def plain(self) -> EngineLayout | None:
-        """Return this layout without the user's options, or None if it rules out an exact proof.
+        """Return this layout without the user's SGLang options, or None if the checksums of such an
+        engine cannot be predicted.
 
-        Groups that differ only in harmless options have the same plain layout, so their checksums
-        are predicted once.
+        Engine groups that differ only in options that leave the parameters unchanged have the same
+        plain layout, so their checksums are predicted once.
         """
         if self.ranks > 1:
             return None
@@ -121,7 +123,8 @@ class EngineLayout:
 
 
 def plain_layouts(layouts: Iterable[EngineLayout]) -> list[EngineLayout]:
-    """Return the distinct plain layouts of `layouts`. Each needs its own predicted checksums."""
+    """Return the distinct `layouts` whose checksums can be predicted, without the user's options.
+    Each needs its own prediction."""
     plain = (layout.plain for layout in layouts)
     return list(dict.fromkeys(layout for layout in plain if layout is not None))
 
@@ -160,7 +163,8 @@ class Proof:
 
     @property
     def settled(self) -> bool:
-        """Whether the expected checksums are known, by prediction or from a witness."""
+        """Whether the expected checksums are known, by prediction or from the first engine that has
+        passed this proof."""
         return self.exact is not None or self._witness is not None
 
     async def derived(self) -> None:
@@ -175,7 +179,8 @@ class Proof:
     def problem(self, shown: Checksums, before: Checksums, digest_before: str | None) -> str | None:
         """Return why an engine may not serve this version, or None if it may.
 
-        In a witness proof, the first engine that passes becomes the witness for all later ones.
+        In a witness proof, the first engine that passes becomes the witness: all later engines must
+        report the same checksums.
 
         Args:
             shown: The checksums that the engine reports now.
@@ -221,23 +226,27 @@ class Proof:
 class ChecksumHistory:
     """The checksums that one engine has reported earlier, for checks that span several versions.
 
-    A colocated engine releases its memory during training, and gets it back without the values. Any
-    load then changes its checksums, even an incomplete one, so a witness proof alone would show
-    little. weights/installer.py updates the fields.
+    A colocated engine releases its GPU memory during training, and resumes it without the weights'
+    values. Any load then changes its checksums, even an incomplete one, so a witness proof alone
+    would show little. weights/installer.py updates the fields.
     """
 
     digest: str | None = None
-    """The `model_digest` of the last version for which the engine passed a proof."""
+    """The `model_digest` of the last version for which the engine passed a proof. It tells whether
+    the next load must change the checksums."""
 
     proved: Checksums = ()
-    """The checksums with which the engine passed its last proof."""
+    """The checksums with which the engine passed its last proof. After the engine has released its
+    GPU memory, the next load is compared with these."""
 
     blank: Checksums = ()
-    """The engine's checksums just after it got its memory back. Passing a proof clears them."""
+    """A colocated engine's checksums after it resumed its released GPU memory, and before the load.
+    They serve to find parameters that were never loaded again. Passing a proof clears them."""
 
     towers: dict[str, Checksums] = field(default_factory=dict)
     """The checksums with which the engine has passed a proof, by the digest of that version's
-    vision tower. One tower has several digests if it is published in several dtypes."""
+    vision tower. A later version with the same tower must give the same tower checksums. One tower
+    has several digests if it is published in several dtypes."""
 
     def problem(self, shown: Checksums, tower: str = "") -> str | None:
         """Return why the checksums `shown` contradict the engine's history, or None.
@@ -277,7 +286,8 @@ def _in_tower(name: str) -> bool:
 class PendingProof(Proof):
     """An exact proof whose checksums are still being predicted.
 
-    Serving hands it out early, so that engines load the version while the host hashes it.
+    Serving uses this so that engines can already load the version while the host is still hashing
+    its weights.
     """
 
     def __init__(self, model_digest: str) -> None:
@@ -422,8 +432,8 @@ def _closest_prediction(exact: Mapping[str, str], found: Mapping[str, str]) -> M
     """Return the predicted checksums for the SGLang release that agrees best with those `found`.
 
     If serving does not know which release the engines run, each value of `exact` holds one checksum
-    per release. Choosing a release for all parameters at once makes an engine match that one
-    throughout.
+    per release. Choosing a release for all parameters at once means that an engine cannot pass with
+    a mixture of several releases' checksums.
     """
     by_release = zip(*(checksum.split(OR) for checksum in exact.values()), strict=True)
     predictions = [dict(zip(exact, checksums, strict=True)) for checksums in by_release]

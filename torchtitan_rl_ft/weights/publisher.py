@@ -173,9 +173,9 @@ def _gather(
 def is_finite(values: torch.Tensor) -> bool:
     """Return whether `values` contains neither NaN nor infinity.
 
-    If the sum is finite, so is every value, and that takes one read from the device. Otherwise the
-    sum may merely have overflowed, so the minimum and the maximum decide. `torch.isfinite` would
-    cost ten times as much.
+    If the sum is finite, so is every value, and only that sum is read from the device. Otherwise
+    the sum may merely have overflowed, so the minimum and the maximum decide. `torch.isfinite`
+    would cost ten times as much.
     """
     if math.isfinite(values.sum().item()):
         return True

@@ -38,7 +38,7 @@ class Written:
 
 
 class _Place(NamedTuple):
-    """The tensor that a chunk belongs to, and the chunk's byte offset in the image."""
+    """The tensor that a chunk belongs to, and the chunk's byte offset in the safetensors file."""
 
     tensor: str
     start: int
@@ -63,8 +63,8 @@ def write_shards(
     Args:
         image: The mapped file. If it is None, this rank writes nothing, but joins the all-gathers.
         buffer_bytes: The most bytes of gathered tensors that exist at a time, unless one tensor is
-            larger. A GPU copies half as many bytes into pinned memory per synchronization, while
-            threads write the previous half.
+            larger. A GPU's chunks are copied to pinned memory in batches of half this size, while
+            threads write the previous batch.
         merge: Maps tensors to the values to write, for example by merging a LoRA adapter.
         on_progress: Is called after each written chunk and each gathered tensor.
         abandoned: Returns True if the version is no longer wanted. The remaining chunks are then
@@ -116,7 +116,7 @@ def _map_chunks(
     """
 
     def cut(part: Part, source: torch.Tensor) -> Iterator[tuple[_Place, torch.Tensor]]:
-        """Yield the chunks of `part`, taken from `source` and cast to the image's dtype."""
+        """Yield the chunks of `part`, taken from `source` and cast to the file's dtype."""
         values = source.reshape(-1)[part.local : part.local + part.run[1] - part.run[0]]
         if write is None or not values.numel() or abandoned():
             return

@@ -118,7 +118,8 @@ def _box(
 
 
 def _run(shape: tuple[int, ...], box: list[Sequence[int]] | None) -> Run | None:
-    """Return the elements that `box` selects as one run, or None if they are not consecutive."""
+    """Return the row-major range of the elements that `box` selects, or None if they are not
+    consecutive. `box` has the selected indices along each dimension."""
     if box is None:
         return None
     if any(not indices for indices in box):
@@ -255,12 +256,13 @@ class Part:
     """Where `run` begins in this rank's shard, or in the full tensor if that is gathered."""
 
     start: int
-    """The byte offset in the image at which the first element is written."""
+    """The byte offset in the safetensors file at which the first element is written."""
 
 
 @dataclass(frozen=True)
 class ShardPlan:
-    """Everything that one rank writes into the image."""
+    """Everything that one rank writes into a version's safetensors file, whose layout is
+    `image`."""
 
     image: Image
     own: list[Part]
@@ -271,7 +273,7 @@ class ShardPlan:
     join the all-gather even if it writes nothing."""
 
     ranges: list[Range]
-    """The byte ranges of the image that all these parts cover."""
+    """The byte ranges of the safetensors file that all these parts cover."""
 
     @property
     def nbytes(self) -> int:
@@ -322,7 +324,8 @@ def _part(
     """Return the part of a tensor that this rank writes.
 
     The rank divides its elements with all ranks that hold the same ones, in any of the `meshes`.
-    `turn` is the tensor's position in the file, by which small tensors rotate among those ranks.
+    A small tensor is written whole by one of those ranks. `turn`, the tensor's position in the
+    file, chooses that rank, so that the ranks take turns.
     """
     item = ITEM_BYTES[tensor.dtype]
     held = tensor.run if tensor.run is not None else (0, math.prod(tensor.shape))
@@ -373,7 +376,7 @@ def plan_of(
 ) -> ShardPlan:
     """Agree with the other ranks on who writes which bytes, and return the plan of `rank`.
 
-    All ranks of the group must call this together. The image has the given `dtype`, or by default
+    All ranks of the group must call this together. The file has the given `dtype`, or by default
     that of the tensors. Raises ShardsUnclear, either on all ranks or on none.
     """
 

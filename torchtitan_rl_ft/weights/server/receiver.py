@@ -88,7 +88,8 @@ class Receiver:
         """The buffer that the running transfer writes into, if there is such a transfer."""
 
         self._opening: clock.Deadline | None = None
-        """The deadline for the window that is being opened and registered, if there is one."""
+        """The deadline for the registration of a buffer with NIXL, while one is under way.
+        Once it has passed, `check_progress` reports a hang."""
 
         self._hashers = ThreadPoolExecutor(HASH_THREADS, thread_name_prefix="hash")
         self.counts = {"done": 0, "failed": 0, "abandoned": 0}
@@ -107,7 +108,8 @@ class Receiver:
             raise TimeoutError(f"NIXL has not registered a buffer in {self._opening.limit_s:g} s")
 
     async def release_removed(self) -> None:
-        """Revoke the windows of buffers that have been deleted, so that their pages can be freed.
+        """Revoke the windows (the mappings that senders write into) of deleted buffers, so that
+        their pages can be freed.
 
         The window of the running transfer is left for a later call. Raises OSError.
         """
@@ -146,7 +148,7 @@ class Receiver:
             asyncio.to_thread(self._cut, manifest, request.wanted),
             self._register(request, memory, sender, deadline),
         )
-        # The sender has not been told the window's address, so the window need not be revoked.
+        # The sender has not been told where to write, so its access need not be revoked.
         if problem or not pieces:
             if problem not in ("", REGISTERING):
                 self.counts["failed"] += 1
@@ -192,8 +194,9 @@ class Receiver:
             own_problem, sender_problem = await asyncio.gather(*both)
             if own_problem or sender_problem:
                 return own_problem or sender_problem
-        # Ask the sender even if it has just answered. While our window was being opened, a failed
-        # transfer to another node may have cost the sender its registration.
+        # Ask the sender even if it has just answered. While our buffer was being registered, a
+        # failed transfer to another node may have closed the sender's NIXL agent, and so undone the
+        # sender's registration.
         return await self._wait_for_sender(request, sender, deadline)
 
     async def _open(self, memory: MappedFile, deadline: clock.Deadline) -> str:
@@ -214,7 +217,8 @@ class Receiver:
         or "".
 
         This polls with short requests, so a frozen sender is noticed as quickly as during a
-        transfer. A request that is not `patient` gets REGISTERING instead of a second poll.
+        transfer. If `request.patient` is false, this polls only once, and returns REGISTERING if
+        the sender has not finished.
         """
         stall_s = self._weights.stall_timeout_s
         register = Register(request.sender_id, wait_s=stall_s / 5)
@@ -231,7 +235,8 @@ class Receiver:
         return ""
 
     def _cut(self, manifest: Manifest, indices: ChunkSet) -> dict[str, Piece]:
-        """Group the chunks `indices` into pieces, keyed by the note that announces each."""
+        """Group the chunks `indices` into pieces, keyed by the text of the NIXL notification (note)
+        that will announce each piece's arrival."""
         chunks = manifest.chunks
         pieces = cut_pieces({index: chunks[index] for index in indices}, self._piece_bytes)
         # A random prefix keeps a late note of the previous transfer from matching a piece of this
@@ -259,8 +264,8 @@ class Receiver:
     ) -> Send | Push:
         """Build the request that makes the sender write `pieces` into `window`.
 
-        Another weight server gets a `Send`. A user's own holder, which has no buffer id, gets a
-        `Push`.
+        Another weight server gets a `Send`. A sender that a user runs through the older holder API
+        (compat/holders/) has no buffer id, and gets a `Push`.
         """
         target = window.metadata, window.address
         if request.sender_id:
@@ -321,7 +326,8 @@ class Receiver:
                     pace.wait()
             if not sent.result():
                 return Received(ChunkSet(), REGISTERING)
-            # The sender has confirmed all writes, so check the pieces whose notes are late too.
+            # The sender has confirmed all writes, so also hash the pieces whose NIXL notifications
+            # have not arrived yet.
             for late in list(pieces):
                 check(late)
         except (NixlError, ServerError) as e:

@@ -26,19 +26,19 @@ from torchtitan_rl_ft.weights.server.pace import Pace
 POLL_S = 0.0001
 
 LANES = 2
-"""The most lanes that a transfer uses. UCX copies the bytes in the thread that polls it, so two
-threads with one agent each are faster than one."""
+"""The most lanes (threads with a NIXL agent each) that a transfer uses. UCX copies the bytes in the
+thread that polls it, so two threads with one agent each are faster than one."""
 
 LANE_BYTES = 4 << 20
-"""A transfer uses one more lane for each multiple of this size, up to LANES."""
+"""A transfer uses one more sending thread for each multiple of this size, up to LANES."""
 
 WRITES_IN_FLIGHT = 2
-"""The number of concurrent writes on each lane. With two, the next piece is copied while the
-receiver acknowledges the previous one."""
+"""The number of concurrent writes of each sending thread. With two, the next piece is copied while
+the receiver acknowledges the previous one."""
 
 MAX_PEERS = 64
-"""The most connections that a lane keeps open. This is enough for 32 nodes, each of which needs one
-connection for each of its two buffers."""
+"""The most connections that one NIXL agent keeps open. This is enough for 32 nodes, each of which
+needs one connection for each of its two buffers."""
 
 HANG_S = 60.0
 """A call into NIXL counts as hung if it takes this much longer than the stall timeout."""
@@ -117,10 +117,12 @@ class Sender:
         """Is held while the lanes send, register or deregister, so that only one of those runs."""
 
         self._writing = False
-        """Whether the holder of `_turn` is a transfer, as opposed to a registration."""
+        """Whether the holder of `_turn` is a transfer, as opposed to a registration. A new transfer
+        waits for another transfer without a limit, but only briefly for a registration."""
 
         self._deadlines: dict[int, clock.Deadline] = {}
-        """For each busy lane, the deadline by which it must report progress."""
+        """For each busy lane (sending thread), the deadline by which it must report progress, or
+        else count as hung."""
 
         self._registering: dict[MappedFile, asyncio.Task[str]] = {}
         self.counts = {"done": 0, "failed": 0, "bytes": 0}
@@ -225,7 +227,7 @@ class Sender:
 
     @contextlib.asynccontextmanager
     async def _turn_to_write(self, wait_s: float) -> AsyncIterator[None]:
-        """Hold the lanes for a transfer during the block.
+        """Reserve the lanes (sending threads) for one transfer during the block.
 
         Wait for another transfer for as long as it takes, but for a registration only `wait_s`,
         because the receiver's stall timeout is already running. That is long enough for the usual

@@ -77,8 +77,8 @@ It is a file so that the mark survives a restart of the server.
 COMMITTED_FILE = ".committed"
 """This file marks the folder of a buffer that has been committed.
 
-After a restart, the server no longer knows which chunks an incomplete copy holds. The mark tells it
-that nobody is writing into that buffer, so it can be recycled.
+After a restart, the server no longer knows which chunks an incomplete copy holds. The mark shows
+that nobody is writing into that buffer, so the buffer's memory can be reused for another version.
 """
 
 
@@ -95,7 +95,8 @@ class Buffer:
     folder: Path
     memory: MappedFile
     manifest: Manifest | None = None
-    """The manifest of the version that the buffer holds, or None while it is an upload."""
+    """The manifest of the version that the buffer holds, or None while it is an upload. It is also
+    None for an incomplete copy that an earlier server process left."""
 
     chunks: ChunkSet = field(default_factory=ChunkSet)
     """The indices of the manifest's chunks that the buffer holds."""
@@ -230,7 +231,7 @@ class Store:
                 self._delete(self._buffers[id])
 
     def allocate(self, copy: Buffer) -> None:
-        """Allocate all memory of a copy that is about to be received.
+        """Allocate all memory of a buffer that is about to receive a version from another server.
 
         If memory is short, delete the uploads for this step and earlier ones, and try again. They
         are obsolete, because another group has published this step. If that does not help, set
@@ -331,8 +332,9 @@ class Store:
     def _restore(self, folder: Path) -> None:
         """Take over a buffer that an earlier server process left, or delete it if it is unusable.
 
-        A complete copy is verified again. A folder without a manifest is kept as an upload, because
-        its writer may still commit it.
+        A complete copy is verified again. A folder without a manifest is kept too. If it is an
+        upload, its writer may still commit it. If it is an incomplete copy, the next `reserve`
+        recycles or deletes it.
         """
         try:
             buffer = Buffer(folder, MappedFile(folder / WEIGHTS_FILE))
