@@ -93,8 +93,8 @@ def routes(ledger: Ledger) -> list[web.RouteDef]:
         ledger.scoring.answer(r.member.uuid, r.question_id, r.scores)
 
     def revoked(r: m.Epochs) -> m.Epochs:
-        """Return those of the given trainer starts (epochs) that are no longer valid, for example
-        because the supervisor has replaced their process."""
+        """Return those of the given ids of trainer processes (`epochs`) that are no longer valid,
+        for example because the supervisor has replaced the process."""
         return m.Epochs([epoch for epoch in r.epochs if not epochs.is_valid(epoch)])
 
     async def next_batch(request: web.Request) -> web.Response:

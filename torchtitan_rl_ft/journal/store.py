@@ -222,7 +222,8 @@ class Journal(History, Partials, TurnTable, EngineRecords):
             events: Receives the event of each change.
             durable: If False (`rollout.journal = false`), the journal starts empty, and ends with
                 the process.
-            exclusive: Set it if other hosts can see the folder.
+            exclusive: Set it if other hosts can see the folder. SQLite then locks the database for
+                this process alone.
             wall_s: The clock of the stored timestamps.
 
         Raises:
@@ -383,7 +384,7 @@ class Journal(History, Partials, TurnTable, EngineRecords):
 
         This is the slow part of sealing. It can run in a thread, and holds no lock while it writes.
         A batch from another journal keeps its id, `imported_id`. A new batch gets the next id, and
-        its `meta` gets the numbers of the groups that were dropped since the previous batch.
+        its `meta` records how many prompt groups were dropped since the previous batch.
         """
         batch_id = imported_id
         drops = Counter[str]()
@@ -460,7 +461,8 @@ class Journal(History, Partials, TurnTable, EngineRecords):
         return Counter(told)
 
     def _unreport_drops(self, db: sqlite3.Connection, batch_ids: Sequence[int]) -> None:
-        """Lower the counts of `_dropped_told` after batches are discarded, or drops are undone.
+        """Lower the counts of drops that batches have reported (`_dropped_told`), after batches are
+        discarded, or drops are undone.
 
         The drops that the batches `batch_ids` reported count as unreported again, so that the next
         batch reports them. A group that is no longer dropped is not counted at all.
@@ -515,7 +517,8 @@ class Journal(History, Partials, TurnTable, EngineRecords):
             (batch_id, digest, json.dumps(batch.meta), batch.samples, batch.tokens, now_wall_s),
         )
         db.execute("INSERT INTO plan VALUES (?, ?)", (step, batch_id))
-        # `meta` counts an episode of several rows as one sample, so prefer its number.
+        # Prefer the count in `meta`, in which an episode with several token sequences is one
+        # sample. `batch.samples` counts each sequence.
         samples = batch.meta.get("samples", batch.samples)
         return SealedInfo(batch_id, step, digest, samples, batch.tokens)
 
@@ -590,8 +593,8 @@ class Journal(History, Partials, TurnTable, EngineRecords):
 
         Args:
             step: The last step to keep.
-            reason: Why, for the history and the event.
-            member: Who goes back, for the history.
+            reason: Why the journal goes back. The commit history and the event record it.
+            member: Names the caller in the commit history.
             stopped: Set it if no job is running. The data source's position then goes back instead,
                 so that the source renders the prompts again. `step` can then lie before
                 `freed_through`, if it is 0 or `keeps_position(step)` is true.
@@ -663,12 +666,13 @@ class Journal(History, Partials, TurnTable, EngineRecords):
         return self._plan[step].batch_id if step > 0 else 0
 
     def free_through(self, step: int) -> int:
-        """Free the batches up to `step`, which a durable checkpoint covers, and return their
-        number.
+        """Free the batches up to `step`, which a durable checkpoint covers, and return how many
+        were freed.
 
         The history can no longer be rewound to before `step`. `sweeper` deletes the batches' files
         in the background. The batch of the newest commit is kept until a later call, because
-        `protocol.decide_next` hands it out when all members with that commit's weights are dead.
+        `protocol.decide_next` hands that batch out when all trainer groups with that commit's
+        weights are dead.
         """
 
         def batch_id(kept_steps: int) -> int:
@@ -750,7 +754,7 @@ class Journal(History, Partials, TurnTable, EngineRecords):
         batch was freed.
 
         An episode counts as one sample here, although the database and the trainers' shares count
-        each of its rows.
+        each of its token sequences.
         """
         row = self._db.one("SELECT meta, samples, tokens FROM batches WHERE id = ?", batch_id)
         if row is None:

@@ -152,7 +152,8 @@ def _in_gpu_driver(pid: int, thread: int) -> bool:
 
 
 def _keeps_house(pid: int, thread: int) -> bool:
-    """Return whether the thread has called `pulse.keep_house`.
+    """Return whether the thread has marked itself as a housekeeping one, such as a heartbeat, by
+    calling `pulse.keep_house`.
 
     The main thread is excluded, because a forked child's main thread inherits the name of the
     thread that forked it.

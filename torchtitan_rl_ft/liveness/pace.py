@@ -56,7 +56,8 @@ class Slowdown(NamedTuple):
 
     @classmethod
     def of(cls, own: Effort, peers: Collection[Effort]) -> Slowdown:
-        """Compare `own` with each peer, and return the median of each bound.
+        """Compare `own` with each peer, and return the medians of `least` and of `most` over the
+        peers.
 
         With the median, one unusually fast peer does not make the others look slow.
         """
@@ -112,7 +113,7 @@ class Round(NamedTuple):
 
 @dataclass
 class _Part:
-    """The evidence against one incarnation of a part."""
+    """The evidence that a trainer group or an engine is slow. A restarted one gets a new record."""
 
     incarnation: object
     evidence: deque[float] = field(default_factory=lambda: deque(maxlen=AMONG_ROUNDS))
@@ -127,11 +128,11 @@ class _Part:
     lost_s: float = 0.0
 
     def weigh(self, seconds: float, slowdown: Slowdown) -> None:
-        """Add one round, in which the part was busy for `seconds`, and name the part if enough
-        rounds were slow.
+        """Add one round, in which the part was busy for `seconds`, and mark the part as slow
+        (`named`) if enough recent rounds were slow.
 
-        A round at normal speed discards the earlier evidence. One that shows neither leaves it in
-        place.
+        A round at normal speed discards the earlier evidence. A round that is neither slow nor
+        normal only pushes the oldest round out of `evidence`.
         """
         threshold = NORMAL if self.named else SLOW
         slow = slowdown.least >= threshold and seconds >= ROUND_S / 2
@@ -154,8 +155,8 @@ class Pace:
     `judge`."""
 
     def __init__(self, named: Collection[str] = ()) -> None:
-        """`named` are the parts that this role's predecessor has reported as slow. They count as
-        slow until they are cleared."""
+        """`named` are the parts that were reported as slow before this role restarted. They count
+        as slow until they have run at normal speed for `NORMAL_ROUNDS` rounds."""
         self._named = named
         self._parts: dict[str, _Part] = {}
         self._pooled: dict[str, Effort] = {}
@@ -164,8 +165,8 @@ class Pace:
     def add(self, name: str, incarnation: object, effort: Effort) -> None:
         """Add a part's effort in one step to the current round.
 
-        The first step of each `incarnation` of the part is left out, because it includes the
-        warm-up.
+        `incarnation` changes when the part restarts. The first step after each start is left out,
+        because it includes the warm-up.
         """
         if name not in self._parts or self._parts[name].incarnation != incarnation:
             inherited = name in self._named and name not in self._parts
@@ -226,9 +227,10 @@ class Pace:
         if suspects.keys().isdisjoint(excused):
             self._healthy_s_per_token = healthy_s / tokens
         else:
-            # An excused suspect may have handed work to its peers, which costs them no time if
-            # their batches have room. The estimate above is then too low, so it is bounded by the
-            # time per token of the last round in which no suspect was excused.
+            # A suspect that is excused in this round may have handed work to its peers, which costs
+            # them no time if their batches have room. `healthy_s` is then too low, so it is raised
+            # to what this round's tokens would take at the speed of the last round in which no
+            # suspect was excused.
             healthy_s = max(healthy_s, self._healthy_s_per_token * tokens)
         lost_s = max(0.0, max(effort.seconds for effort in efforts.values()) - healthy_s)
         for part in suspects.values():

@@ -42,12 +42,12 @@ VARIED = 10
 them were seen before."""
 
 FOR_OTHERS = "others"
-"""The kind of wait in which a process waits for another part of the job. It excuses the process's
-whole group, because the other ranks wait for this one."""
+"""The kind of wait in which a process waits for another part of the job. Meanwhile no rank of the
+process's group counts as stalled, because the other ranks wait for this one."""
 
 FOR_ALL = "all"
-"""The kind of wait that ends only when every rank of the group has joined it. It excuses the group
-only if all ranks are waiting."""
+"""The kind of wait that ends only when every rank of the group has joined it. It keeps the group
+from counting as stalled only if all ranks are waiting."""
 
 HOUSEKEEPER = b"rl_ft-keeper"
 """The name that `keep_house` gives a thread in the kernel, by which activity.py recognizes it."""
@@ -67,8 +67,8 @@ _housekeepers: weakref.WeakSet[threading.Thread] = weakref.WeakSet()
 def waiting(kind: str = FOR_OTHERS) -> Generator[None]:
     """Declare that the block waits, or does rare work of unknown length.
 
-    The learned limits on a stall do not apply meanwhile. The fixed limits (phase_limits.py) still
-    do.
+    Meanwhile the limits that stalls.py learns for finding hangs do not apply. The fixed time limit
+    of each phase (phase_limits.py) still does.
     """
     _waits.append(kind)
     try:
@@ -144,7 +144,8 @@ def beats(progress: Callable[[], int]) -> Iterator[dict[str, Any]]:
     works = 0
     last_count = None
     was_quiet = False
-    # These are the stacks that the main thread has shown since the last progress or wait.
+    # These are the stacks that the main thread has shown since the last progress or wait. A stack
+    # that is not among them shows that the thread runs new code, and so is working.
     known: set[Stack] = set()
     while True:
         sampled, latest = _sample_for_a_beat(SAMPLES if was_quiet else 1)

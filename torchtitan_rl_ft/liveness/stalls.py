@@ -40,7 +40,8 @@ STEP_SHARE = 0.5
 kernels."""
 
 AFTER_KILL_S = 60.0
-"""A kill doubles the limit of its phase, and raises it to at least this many seconds."""
+"""After a process is killed as hung, the limit on a stall in that phase doubles, and is at least
+this many seconds."""
 
 QUIET_S = 2.5
 """A process counts as silent after this long without a heartbeat. The value is well above the time
@@ -102,8 +103,8 @@ class Part:
     storage or a compiler. It tells a deadlock from a long kernel, whose process spins. It is None
     unless the last two readings included the kernel's counters."""
     limit_s: float = 0.0
-    """The learned limit on the current stall. The watch sets it, and never lowers it during a
-    stall."""
+    """The learned limit on the current stall. supervisor/stall_watch.py sets it, and never lowers
+    it during a stall."""
     builds: bool = False
     """Whether a child process, such as a compiler, used the CPU between the last two readings."""
     activities: dict[str, Activity] = field(default_factory=dict)
@@ -141,9 +142,9 @@ class Part:
     def waits(self) -> bool:
         """Whether the part is waiting for something outside itself, and therefore does not stall.
 
-        One process that waits for another part or for a compiler's lock excuses all, because its
-        peers wait for it in turn. A wait of the kind `pulse.FOR_ALL` counts only once every process
-        waits.
+        One process that waits for another part or for a compiler's lock is enough, because its
+        peers wait for that process in turn. A wait of the kind `pulse.FOR_ALL` counts only once
+        every process waits.
         """
         records = self.records
         if any(r.waits == pulse.FOR_OTHERS or r.phase in IDLE_PHASES for r in records):
@@ -247,8 +248,9 @@ class Part:
         """Add the time since the last reading to the stall, except for the time that is excused.
 
         A wait for storage does not end the stall, because a library's thread may write now and then
-        while its process hangs. Instead the wait does not count, and it excuses as much idle time
-        afterwards. A save that consists of many short waits is thus not taken for a hang.
+        while its process hangs. Instead the wait is not added to the stall, and neither is as much
+        idle time afterwards, up to `SHORTEST_S`. A save that consists of many short waits is thus
+        not taken for a hang.
         """
         if usage.awaits_storage:
             self.excused_s = min(SHORTEST_S, self.excused_s + passed_s)
@@ -286,7 +288,7 @@ class StallLimits:
         self.longest_s = dict(longest_s or {})
         self.known = set(self.longest_s)
         """The phases that the job has completed. Only these have a learned limit."""
-        # This maps a phase to the limit that a kill in that phase has raised.
+        # This maps a phase to its higher limit after a process was killed as hung in that phase.
         self._raised: dict[str, _RaisedLimit] = {}
         self._steps_s: deque[float] = deque([step_s] if step_s else [], maxlen=5)
         self._step = -1
@@ -350,8 +352,8 @@ class StallLimits:
         self._in_step_s = 0.0
 
     def _learn_phases(self, records: list[PhaseRecord]) -> None:
-        """Mark as known the phases that some process has finished, and none is in for the first
-        time."""
+        """Add to `known`, and so give a learned limit to, each phase that some process has finished
+        and that no process is still running for the first time."""
         finished = {phase for record in records for phase in _finished_phases(record)}
         # All groups enter the phase of a save, but only one stays in it to write. The groups that
         # leave at once must not make that phase known while the first save is still running.
