@@ -50,27 +50,31 @@ FIRST_PAUSE_S, LONGEST_PAUSE_S = 0.2, 5.0
 """The delay before a retry starts at the first value, and grows up to the second."""
 
 FIRST_POLL_S, LONGEST_POLL_S = 0.02, 1.0
-"""A waiting call looks for new evidence at intervals that grow between these two values."""
+"""A failed call checks whether its service works for other calls, at intervals that grow between
+these two values."""
 
 NETWORK_TRIES = 2
 """A call that uses a service gets at least this many tries, as one may meet a short outage."""
 
 RATE_LIMIT_S = 90.0
-"""HTTP 429 does not count against a sample for this long, because rate limits apply per minute."""
+"""For this long, HTTP 429 does not use up a sample's tries, because rate limits apply per
+minute."""
 
 FEW = 1 / 8
 """Up to this share of a batch counts as "a few" calls. If only a few calls still fail at the end of
 a batch, their samples may be left unscored without evidence, so that the step can go on."""
 
 BLIP_S = 10.0
-"""If no evidence can come, calls wait this long for a brief error of a service to pass."""
+"""If no other call can show whether a service works, failing calls wait this long for a brief error
+of the service to pass."""
 
 RESTART_S = 300.0
-"""If no evidence can come, calls wait this long for a service that may be restarting."""
+"""If no other call can show whether a service works, failing calls wait this long for a service
+that may be restarting."""
 
 DOUBT_S = 90.0
-"""If no evidence can come, calls wait this long after an error that may or may not be a
-service's."""
+"""If no other call can show whether a service works, failing calls wait this long after an error
+that the service may or may not have caused."""
 
 KEPT_SERVICES = 256
 """An operation remembers at most this many addresses, since each episode may use a new sandbox."""
@@ -148,21 +152,23 @@ class _Service:
     """Holds the evidence that the service at one address works."""
 
     worked_s: float
-    """The start time of the newest try that got through. The start counts, and not the end, because
-    a slow answer may have been computed before an outage began."""
+    """The start time of the newest try that used this service and succeeded. The start counts, and
+    not the end, because a slow answer may have been computed before an outage began."""
 
     control: Control | None
-    """Repeats the last call that got through. It is None if that call cannot serve as a test."""
+    """Repeats the last successful call to this service, to test that it is up. It is None if that
+    call cannot serve as a test."""
 
     owner: Hashable = None
     """The only prompt that has used this address, or None once several prompts have."""
 
     answered_s: float = _NEVER
-    """The time at which a try that got through last ended."""
+    """The last time at which a try that used this service ended in success."""
 
     repeated_s: float = _NEVER
-    """The start time of the newest try that got through while an episode repeated an earlier turn.
-    That is weaker evidence than `worked_s`, because the service may still fail on new turns."""
+    """The start time of the newest successful try in which a recovering episode repeated an earlier
+    turn. That is weaker evidence than `worked_s`, because the service may still fail on new
+    turns."""
 
 
 @dataclass
@@ -186,33 +192,37 @@ class _Operation:
     """The earliest time at which the first call in `retry_queue` may try again."""
 
     model_errors: set[str] = field(default_factory=set)
-    """The kinds of error (`Result.kind`) for which the model has been blamed before."""
+    """The kinds of error (`Result.kind`) for which the model has been blamed before. If no call can
+    test the service, another error of such a kind is blamed on the model too."""
 
     has_worked: bool = False
     """True once any call has succeeded, whether or not it used a service."""
 
     worked_s: float = _NEVER
-    """The start time of the newest try that got through to any service."""
+    """The start time of the newest try that used any service and succeeded."""
 
     worked_prompt: Hashable = None
-    """The prompt of the newest try that got through to any service."""
+    """The prompt of the newest try that used any service and succeeded."""
 
     recovered_s: float = _NEVER
     """The last time at which a call in `failing` succeeded on a retry."""
 
     control_failed_s: float = _NEVER
-    """The last time at which a control failed, which shows that its service was down."""
+    """The last time at which a control (the repeat of a call that had worked) failed, which shows
+    that its service was down."""
 
     seems_broken: bool = False
     """True once a call was given up for an error that no service is known to have caused. Until a
     call works, later errors of that sort are taken for a bug, and are not waited for."""
 
     given_up_prompt: Hashable = None
-    """The last prompt with a sample left unscored for lack of evidence. Any success resets it."""
+    """The last prompt with a sample left unscored because nothing showed whether its service works.
+    If another prompt fails next, that is taken for an outage. Any success resets it."""
 
     new_failures: Counter[Hashable] = field(default_factory=Counter)
-    """For each prompt, the number of calls that began after the last call got through, and that a
-    service has failed. Controls do not reset these counts."""
+    """For each prompt, the number of calls that began after the last successful call to a service,
+    and that a service has failed. High counts show an outage even if a control passes, so controls
+    do not reset them."""
 
     def add_success(
         self,
@@ -236,8 +246,9 @@ class _Operation:
         if contact.failed or contact.denied:
             # The service has failed, and the try succeeded only because the code caught the error.
             return
-        # Shared traffic may belong to another call that was running, so it does not prove that this
-        # try got through. The control is still kept, because it may run alone.
+        # The observed traffic may belong to another call that ran at the same time, so it does not
+        # prove that this try reached the service. The control is still kept, because it may later
+        # run alone, and then give clear evidence.
         worked_s = _NEVER if contact.shared else began_s
 
         def record(address: str) -> _Service:
@@ -327,7 +338,8 @@ class Outages:
 
     @contextlib.contextmanager
     def expecting(self) -> Generator[None]:
-        """Count the enclosed block as a caller, so that failing calls wait for its evidence."""
+        """Declare that the enclosed block leads to further calls, so that failing calls wait for
+        those to show whether their service works."""
         caller = object()
         self.callers.add(caller)
         try:
@@ -404,7 +416,8 @@ class Call:
         self._failed_s = _NEVER
         """The time at which the latest failed try ended."""
         self._first_failed_s = _NEVER
-        """The time of the failure with which this call joined its operation's failing calls."""
+        """The time of the first failure that involved a service, since which this call has been in
+        `_Operation.failing`."""
         self._counted = 0
         """The number of failures that count against the sample, because no outage explains them."""
         self._counted_s = _NEVER
@@ -473,7 +486,7 @@ class Call:
             `RETRY` when the next try is due. `MODEL` and `UNSCORED` are final, and close the call.
 
         Raises:
-            ServiceDown: The outage has lasted for the job's limit.
+            ServiceDown: The outage has lasted for `environment.outage_timeout_s`.
         """
         operation = self._operation
         self._failed_s = clock.now()
@@ -562,7 +575,8 @@ class Call:
             # assumed, because the other calls may need the workers that the failing calls hold.
             is_stuck = not outages.running or waited_s >= RESTART_S
 
-            # 3. If neither another call nor a control can bring evidence, use the last resort.
+            # 3. If neither another call nor a control can show whether the service works, decide
+            # from earlier evidence and from the time waited.
             if is_stuck and to_test is None and not certain:
                 if self._is_known_model_error():
                     return await self._count(tries)
@@ -574,7 +588,8 @@ class Call:
                 to_test = None
             has_control = to_test is not None
 
-            # 4. Treat the wait as an outage, unless a control that has not failed may yet end it.
+            # 4. Treat the wait as an outage, unless a control can still show that the service
+            # works, and none has failed during this wait.
             if not has_control or operation.control_failed_s > clock.now() - waited_s:
                 self._note_outage(waited_s, is_stuck or has_control, certain)
 
@@ -590,7 +605,8 @@ class Call:
             return Verdict.RETRY
 
     def _note_outage(self, waited_s: float, is_confirmed: bool, certain: bool) -> None:
-        """Tell the user about the ongoing wait, or raise `ServiceDown` at the job's time limit.
+        """Tell the user about the ongoing wait, or raise `ServiceDown` once it has lasted for
+        `environment.outage_timeout_s`.
 
         Args:
             waited_s: How long no call has got through.
@@ -609,9 +625,10 @@ class Call:
     ) -> bool:
         """Return whether this call should test the service, instead of waiting for other calls.
 
-        An ordinary call does so if it has a control, if the service has failed, if the wait is
-        stuck, or if the observed traffic may not have been its own. A `harmful` call repeats side
-        effects, so it tries again only when there are signs of an outage.
+        An ordinary call does so if it has a control, if the service has failed, if no other call
+        can bring evidence (`is_stuck`), or if the observed traffic may not have been its own. A
+        `harmful` call repeats side effects, so it tries again only when there are signs of an
+        outage.
         """
         failure = self._failure
         if not harmful:
@@ -637,7 +654,8 @@ class Call:
         return True
 
     async def _count(self, tries: int) -> Verdict:
-        """Count the latest failure against the sample, and give the final verdict after `tries`.
+        """Count the latest failure against the sample, and return `RETRY` until `tries` failures
+        have counted.
 
         The sample is then left unscored if a service caused that failure. Otherwise the model is
         blamed.
@@ -659,7 +677,8 @@ class Call:
         return Verdict.MODEL
 
     def _may_count(self, certain: bool) -> bool:
-        """Return whether the failure may count against the sample, if the service works for others.
+        """Return whether the failure may use up one of the sample's tries, if the service works for
+        others.
 
         HTTP 429 counts only after `RATE_LIMIT_S` in which no waiting call has recovered. Any other
         failure counts unless it is `certain` to be an outage.
@@ -728,7 +747,8 @@ class Call:
             operation.control_failed_s = clock.now()
             return False
         # The control may not have reached the service, if the user's code has a cache or state. So
-        # it is discarded here, and `add_success` stores it again only if it got through.
+        # the control is discarded here, and `add_success` stores it again only if it used the
+        # service and succeeded.
         service.control = None
         if not result.error:
             operation.add_success(result.contact, prompt=object(), began_s=began_s, control=control)
@@ -750,8 +770,9 @@ class Call:
             # The episode's earlier turns have worked again since the failure, so the service is up.
             if self._keeps_failing(lambda service: service.repeated_s > self._first_failed_s):
                 return True
-        # Otherwise the model is blamed only if a comparable call got through, and the failure is
-        # rare: it affects only a few calls, or only this prompt.
+        # Otherwise the model is blamed only if a later call or a call of the same prompt got
+        # through to a service, and the failure is rare: it affects only a few calls, or only this
+        # prompt.
         later_call_worked = operation.worked_s > self._began_s
         same_prompt_worked = operation.worked_prompt == self._prompt
         is_rare = len(operation.failing) <= self._outages.few or self._only_this_prompt_fails()
@@ -772,7 +793,8 @@ class Call:
         """Return how long to wait without evidence before the sample is left unscored.
 
         The first case that applies decides. If none does, this is surely an outage, and the result
-        is infinite: the call then waits until the service returns or the job's limit is reached.
+        is infinite: the call then waits until the service returns or the outage reaches its time
+        limit.
         """
         outages, operation, failure = self._outages, self._operation, self._failure
         contact = failure.contact

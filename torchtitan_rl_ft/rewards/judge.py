@@ -127,7 +127,8 @@ class Judge:
     ) -> bytes:
         """Encode a question as one line of JSON, with the keys of the calls that may be asking.
 
-        `blocks` tells the server that the caller is blocking an event loop, which it refuses.
+        `blocks` tells the server that the caller is blocking an event loop. The server refuses such
+        a question.
         """
         if isinstance(messages, str):
             messages = [{"role": "user", "content": messages}]
@@ -144,7 +145,8 @@ class Ticket:
         address: The Unix socket on which the rollout process takes questions.
         pid: The id of the rollout process.
         key: A secret that names the call, so that its time limit stops while it waits for a reply.
-        blocked: True if the call has used `Judge.ask` in an event loop of the rollout process.
+        blocked: True if the call has used `Judge.ask` in an event loop of the rollout process. The
+            job then ends with a ConfigError, even if the call catches the `JudgeError`.
         asked: True if the call may have asked a question.
     """
 
@@ -185,7 +187,8 @@ def _tickets() -> list[Ticket]:
     """Return the tickets of the calls on whose behalf the running code may be asking.
 
     Usually that is the current call's ticket alone. A thread or a background task of the user's
-    may have no current call. It could be working for any call of this process, so it gets all.
+    may have no current call. It could be working for any call of this process, so it gets the
+    tickets of all of them.
 
     Raises:
         JudgeError: No call that may ask a judge is running.

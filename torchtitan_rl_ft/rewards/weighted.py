@@ -3,7 +3,7 @@
 `open_rewards` decides where each function of `rl.reward` runs: in this process, in worker processes
 (`worker.py`), or in the environment's workers. `WeightedRewards.judge` then scores the responses of
 one prompt with all of them, and takes the weighted sum. A job calls it from `rollout/judging.py`,
-and `preview` and `check` call it directly.
+while the checks of the reward (in `preview`, `check` and at a job's start) call it directly.
 
 A *spec* is an entry of `rl.reward`, such as `file.py:name?option=1`.
 """
@@ -76,8 +76,8 @@ Given = Sequence[Mapping[str, Score]]
 class GivenReward:
     """Stands in for a reward that runs in the environment's worker, because it needs the episode.
 
-    Its real scores arrive in the argument `given` of `WeightedRewards.judge`. Without those, it
-    gives no response a score.
+    Its real scores arrive in the argument `given` of `WeightedRewards.judge`. If that argument is
+    empty, no response gets a score from this reward.
     """
 
     convention: str = ENVIRONMENT
@@ -148,7 +148,8 @@ class WeightedRewards:
             group in which no response gets a reward then trains with rewards of 0.
         outages: Tells failures of a service from those of the model. Without it, a failed call is
             not repeated, and no service is waited for.
-        tries: How often a function must fail on a response before the model is blamed.
+        tries: How often a function must fail on a response before the model is blamed, so that the
+            response gets the error reward.
     """
 
     def __init__(
@@ -197,14 +198,16 @@ class WeightedRewards:
             RewardFailed: A function in this process has failed, and there is no `outages`.
             Quarantined: A function is known to crash this process on this prompt.
             RewardBroken: A function has failed on too many prompts, so the job must stop.
-            ServiceDown: A function's service has been unavailable for the job's time limit.
+            ServiceDown: A function's service has been unavailable for
+                `environment.outage_timeout_s`.
         """
         call = functools.partial(self._score_group, prompt, responses, given, held_out)
         if self._optional:
             default = math.nan if held_out else 0.0
             return _with_default_reward(await call(), len(responses), default)
         # One function may return None for most prompts. But the job must stop at its start if the
-        # sum of all functions never gives a number, so the limit also watches that sum.
+        # sum of all functions never gives a number, so the failure limit also watches that sum
+        # until it has given one.
         name = f"the reward ({', '.join(term.spec for term in self.terms)})"
         if self._limit is None or not self._limit.is_initial(name):
             return await call()
@@ -282,7 +285,8 @@ class WeightedRewards:
         return [scored.get(i, SKIPPED) for i in range(len(group.responses))]
 
     async def _wait_for_earlier_terms(self, term: Term, group: _Group) -> list[int]:
-        """Wait for the functions that must run before `term`, which may use what they have stored.
+        """Wait for the functions that must run before `term`, because `term` may read variables
+        that they set.
 
         Only functions that are not `async` are waited for. In workers, those are the ones that
         `OrderedCalls` runs first. In this process, they are the earlier ones of the same module.
@@ -357,7 +361,8 @@ def _group_error(scores: Sequence[Score]) -> str | None:
 
     Returns:
         The first error if the function failed on every response that it got, and None if it worked
-        on any. If it skipped all responses, the result is an empty string, which counts as neither.
+        on any. If it skipped all responses, the result is an empty string, which counts as neither
+        a failure nor a success.
     """
     errors = [score.error for score in scores if score is not SKIPPED]
     if not errors:
@@ -422,8 +427,8 @@ async def open_rewards(
         specs = [*specs, ENVIRONMENT]
         weights = [*weights, 1.0]
     args = _slime_args(resolved, context)
-    # `check`, which has no failure limit, turns everything that `warn` gets into an error. Mere
-    # advice therefore goes to the log there.
+    # `check`, which has no failure limit, turns everything that `warn` gets into an error. So
+    # without a failure limit, warnings that are only advice go to the log instead.
     advise = warn if limit else logger.warning
     settings = WorkerSettings(
         timeout_s=rl.reward_timeout_s,
@@ -514,7 +519,8 @@ def runs_in_process(spec: str) -> bool:
 
 
 def _is_module(spec: str) -> bool:
-    """Return whether a spec is `module:name`, and no built-in reward, file or script's object."""
+    """Return whether a spec is `module:name`, rather than a built-in reward, a `file.py:name`, or
+    an object that a script has passed."""
     parsed = PluginSpec.parse(spec)
     return not (spec in BUILT_IN_REWARDS or parsed.is_file or parsed.is_object)
 

@@ -59,10 +59,12 @@ _images: RewardImages | None = None
 environment's worker, whose rewards get the rows unchanged."""
 
 _called: set[object] = set()
-"""The functions that this process has called before, as their `RewardWorker` or `FilterWorker`."""
+"""The functions that this process has called before, as their `RewardWorker` or `FilterWorker`.
+`_answer` checks a function's first call for modified arguments."""
 
 _service_errors: deque[str] = deque(maxlen=1000)
-"""The recent error messages of calls that a service has failed. `_staleness` uses them."""
+"""The recent error messages of calls that a service has failed. `_staleness` uses them to notice an
+error that the user's code repeats without contacting the service."""
 
 
 class RewardWorker:
@@ -321,7 +323,8 @@ def serve(
 ) -> None:
     """Load the functions, and answer requests from stdin on stdout until the pool hangs up.
 
-    If a function cannot be loaded, the worker sends that error in place of its greeting, and ends.
+    If a function cannot be loaded, the worker sends that error in place of its first message, which
+    describes the functions, and ends.
 
     Args:
         key: `"rl.reward"` or `"rl.filter"`, which says what kind of function the specs name.
@@ -336,7 +339,8 @@ def serve(
     global _images
     _images = RewardImages(Path(images) if images else None, Path(plugin["model_path"]))
     # The user's code and its subprocesses must neither read requests nor print into the answers. So
-    # the channel gets copies of stdin and stdout, which then lead to /dev/null and to stderr.
+    # the channel to the pool gets copies of stdin and stdout. The original stdin then reads
+    # /dev/null, and the original stdout writes to stderr.
     calls = OverlappingCalls(os.dup(0), os.dup(1))
     os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
     os.dup2(2, 1)
