@@ -117,7 +117,7 @@ class OwnAdvantages:
 def own_advantages(rl: RLSection) -> OwnAdvantages | None:
     """Return the user's advantage function, or None if the job sets none.
 
-    Raises ConfigError if it cannot be loaded or fails its trial.
+    Raises ConfigError if it cannot be loaded, or fails on made-up rewards.
     """
     spec = rl.advantage_function
     return OwnAdvantages(spec, rl.samples_per_prompt) if spec else None

@@ -71,8 +71,8 @@ class BatchBuilder:
         """The scored groups that are in the journal and wait for a batch, by group id."""
 
     def policy(self) -> schedule.Policy | None:
-        """Return the served policy with the training step that it counts as, or None if the engines
-        serve none yet.
+        """Return the served policy with the training step from which the schedule computes its age,
+        or None if the engines serve none yet.
 
         This also records in the metrics when that policy was first served.
         """
@@ -102,7 +102,7 @@ class BatchBuilder:
 
     def why_no_place(self, policy_step: int) -> str:
         """Return the reason to record for discarding a group from the policy of `policy_step`, when
-        every batch with room for it would come too late."""
+        the group would be too old for every batch that has room for it."""
         return self._age_reason(max(len(self._journal.plan) - policy_step, self.rules.max_age + 1))
 
     def shorten_run_to_data(self) -> None:
@@ -171,8 +171,8 @@ class BatchBuilder:
         sealed = self._journal.seal(written, group_ids)
         if self.dumps is not None:
             self.dumps.add(sealed.step)
-        # Count the batches whose advantages are all zero. With a teacher, the model learns from
-        # every batch, so none is counted.
+        # Count the batches whose advantages are all zero, to warn if the model learns nothing. With
+        # a teacher, the model learns from every batch, so none is counted.
         if not rl.teacher:
             context.starvation.sealed(any(part.any() for part in batch.parts("advantages")))
         if sealed.step == FUNCTION_CHECK_STEP and sealed.step < self.rules.total_steps:

@@ -46,7 +46,8 @@ class BatchText:
         self._max_chars = max_chars
         self._offsets = arrays["sample_offsets"][:].tolist()
         self._prompt_lens = arrays["prompt_lens"][:].tolist()
-        # Find the first row of each episode. Without "episode_of", every row is an episode.
+        # Find the first row (token sequence) of each episode. Without "episode_of", every row is an
+        # episode.
         firsts = np.arange(len(self._prompt_lens))
         if "episode_of" in arrays:
             firsts = np.unique(arrays["episode_of"][:], return_index=True)[1]
@@ -94,8 +95,8 @@ class BatchText:
         return self._groups[group_id].whole_prompt
 
     def _texts(self, first_row: int, end_row: int, is_episode: bool) -> dict[str, Any]:
-        """Decode the rows of one response, and return the fields of `KeptResponse` that hold its
-        text.
+        """Decode the rows (token sequences) of one response, and return the fields of
+        `KeptResponse` that hold its text.
 
         `is_episode` says whether the response comes from an environment. It then also gets its own
         prompt, and the character ranges of the observations in its text.

@@ -112,14 +112,17 @@ class EnvironmentEpisode(Episode):
         self._calls: dict[tuple[str, int], Call] = {}
         self._last_call = RESET, 0
         self._needs_new_worker = False
-        # An *excused* failure is one that the outage rules have told this episode to retry. It does
-        # not count against the model, and neither does a restart that it causes.
+        # A failure is *excused* if `Call.failed` has told this episode to retry, as after an
+        # outage. It does not count against the model, and neither does starting the episode over
+        # because of it.
         self._excused = False
         self._excused_restarts = 0
-        # This is the last error that lost an instance, as long as the model may have caused it.
+        # This is the last error that cost the episode its environment instance, as long as the
+        # model may have caused it. If the failure repeats, the model is blamed.
         self._suspect: InstanceLost | None = None
-        # The events of recoveries from a suspect error are held back. If the model turns out to
-        # have caused the error, they were no faults of the job, and are never reported.
+        # The events of recoveries from the error in `_suspect` are held back. If the model turns
+        # out to have caused the error, those recoveries were no faults of the job, and are never
+        # reported.
         self._unreported: list[dict[str, Any]] = []
         self._act(None)
 
@@ -296,16 +299,16 @@ class EnvironmentEpisode(Episode):
         """Retry or end the episode after a failure that no service explains.
 
         If the step for the newest reply or the call for the reward keeps failing, and not because
-        of a lost connection, the model is blamed. With the recovery `"abandon"`, which repeats no
-        call, one such failure is enough. If the tries run out for another reason, the episode ends
-        unscored. Otherwise this returns, after a backoff from the second failure on, and the caller
-        tries again.
+        of a lost connection, the model is blamed, and gets the error reward. With the recovery
+        `"abandon"`, which repeats no call, one such failure is enough, unless the worker was killed
+        from outside. If the tries run out for another reason, the episode ends unscored. Otherwise
+        this returns, after a backoff from the second failure on, and the caller tries again.
 
         Args:
             error: The failure that lost the instance.
             losses: The number of such failures since the last reply, including this one.
-            acted: Whether the failed call was that step or that call for the reward, as opposed to
-                a reset or a call that catches up.
+            acted: Whether the failed call was the step for the newest reply or the call for the
+                reward, as opposed to a reset or a call that repeats an earlier turn.
         """
         out_of_tries = not self._outages or losses >= max(2, self._config.rl.max_prompt_failures)
         repeated = self._suspect is not None
@@ -320,7 +323,7 @@ class EnvironmentEpisode(Episode):
             await pause(losses)
 
     async def _blame_model(self, error: InstanceLost) -> None:
-        """End the episode as the model's failure.
+        """End the episode as the model's failure, which gives it the error reward.
 
         The recoveries that this failure caused were no faults of the job, so their events are
         discarded.
@@ -370,8 +373,9 @@ class EnvironmentEpisode(Episode):
         if self._last_call in self._calls:
             self._calls[self._last_call].begin()
         elif self._outages:
-            # The row chooses between several environments, and each may use its own service. Only
-            # calls to the same environment say anything about each other's failures.
+            # A column of the data row chooses between several environments, and each may use its
+            # own service. Only calls to the same environment say anything about each other's
+            # failures.
             if self._environment.pool.by_column:
                 operation = f"{self._data_row().get('environment')}: {operation}"
             key = self._config.environment.key
@@ -434,7 +438,8 @@ class EnvironmentEpisode(Episode):
         """Journal a recovery, report it as an event, and return its cause.
 
         `difference` says how the new instance's results differ from the journal's, if they do. With
-        `defer_report`, the event is held back until the model is cleared of the failure.
+        `defer_report`, the event is held back until it is known that the model did not cause the
+        failure.
         """
         took_s = self.times.unsettled_s
         turns = len(self._state.observations)
@@ -472,7 +477,8 @@ class EnvironmentEpisode(Episode):
     async def _new_instance(self, expected: str = "") -> tuple[Instance, EpisodeStart]:
         """Release the current instance, get another one, and reset it.
 
-        Return the new instance and the result of its reset. For `expected`, see `Cue.expected`.
+        Return the new instance and the result of its reset. In a recovery, `expected` identifies
+        the agent's first request in the journal; see `Cue.expected`.
         """
         self._release()
         self._begin_call(RESET)
@@ -574,7 +580,8 @@ class EnvironmentEpisode(Episode):
         await self._record(observation, step.snapshot)
 
     async def _after_timeout(self, error: CallTimeout) -> None:
-        """End the episode after a step has timed out, unless the outage rules ask for a retry."""
+        """End the episode after a step has timed out, unless `_attribute_failure` asks for a retry,
+        as after an outage."""
         verdict = await self._attribute_failure(error)
         has_reward = self._config.environment.timeout_reward is not None
         if verdict is Verdict.MODEL:
@@ -601,8 +608,8 @@ class EnvironmentEpisode(Episode):
         step = await self._call(instance.step(message, state.start.id, number, cue))
         if not (step.error or step.unreachable):
             self._call_succeeded(instance)
-        # The agent has begun a new row, so the caller will tokenize a whole prompt. Let other tasks
-        # run before that long piece of work.
+        # The agent has begun a new conversation, so the caller will tokenize a whole prompt. Let
+        # other tasks run before that long piece of work.
         if step.ask and step.ask.opens:
             await fairness.turn(sum(len(each["content"]) for each in step.messages))
         return step
@@ -665,7 +672,8 @@ class EnvironmentEpisode(Episode):
     async def _call(self, call: Awaitable[T]) -> T:
         """Await a call of the environment.
 
-        Count it as running meanwhile, and record its duration.
+        Count it as running meanwhile, which the rollout role takes as progress, and record its
+        duration.
         """
         started_s = clock.real()
         self._environment.episode_calls += 1

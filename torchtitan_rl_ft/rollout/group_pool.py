@@ -133,7 +133,8 @@ class GroupPool:
         Those that have started count as suspended.
         """
         pending = self._journal.pending()
-        # This maps each running or suspended group to the policy step with which it started.
+        # This maps each running or suspended group to the training step of the policy with which it
+        # started. The schedule computes the group's age from that step.
         self._places = self._journaled_places(pending)
         self._unstarted = deque(g for g in pending if g.group_id not in self._places)
         self._suspended = {g.group_id: g for g in pending if g.group_id in self._places}
@@ -191,8 +192,8 @@ class GroupPool:
 
     def _places_of(self, group_ids: Iterable[int]) -> Groups:
         """Return the policy step that the schedule assumes for each of these unfinished groups."""
-        # No group may count as newer than the next batch. The number of sealed batches shrinks when
-        # a batch is dropped.
+        # A group's policy step is capped at the number of sealed batches, because that number
+        # shrinks when a batch is dropped.
         planned = len(self._journal.plan)
         # A job that does not train has one fixed policy, so its groups never become old.
         if not self._context.trains:
@@ -336,8 +337,9 @@ class GroupPool:
             if group_id not in self._suspended:
                 del self._places[group_id]
                 del self._crashes[group_id]
-        # A running call of an environment or a reward has its own time limit, so it counts as
-        # progress for the limits of the trainers and of this role.
+        # A running call of an environment, and a call that waits for a service, have their own time
+        # limits, so they count as progress. Neither the trainers' wait for a batch nor this role's
+        # wait for samples then times out.
         if self._rollout.is_calling:
             self._context.ledger.note_progress()
             self._context.starvation.working()
@@ -464,8 +466,8 @@ class GroupPool:
         if len(scored.samples) == len(scored.rewards):
             arrays = group_arrays(*parts)
         else:
-            # An episode with several rows of tokens can repeat a long history in each, which is too
-            # much to copy on the event loop.
+            # An episode with several token sequences can repeat a long history in each, which is
+            # too much to copy on the event loop.
             async with self._joining:
                 arrays = await asyncio.to_thread(group_arrays, *parts)
         if self._teacher is not None:

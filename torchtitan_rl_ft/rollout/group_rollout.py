@@ -49,9 +49,9 @@ MAX_NAMED_PROMPTS = 10
 """The most prompts that get a warning of their own when their generation keeps failing."""
 
 RESET_WAIT_S = 0.5
-"""How long an episode whose environment is reset waits for the other episodes of its group, so that
-they can share their first request. The wait is short, because the others may be waiting for this
-episode's worker."""
+"""How long an episode that has finished its environment's reset waits for the other episodes of its
+group, so that they can share their first request. The wait is short, because the others may be
+waiting for the environment worker that this episode holds."""
 
 
 @dataclass
@@ -117,7 +117,8 @@ class GroupRollout:
 
     @property
     def is_calling(self) -> bool:
-        """Whether a call of an environment or a reward is running or waiting for a service.
+        """Whether a call of an environment is running, or a call of an environment or a reward is
+        waiting for a service.
 
         Such a call has its own time limit, so the caller counts it as progress.
         """
@@ -324,7 +325,7 @@ class GroupRollout:
             starvation.flat(float(rewards[0]))
             raise GroupFiltered(FLAT_GROUP, group)
         # Groups that were dropped for equal rewards reach no batch, so the next group that is kept
-        # logs their rewards along with its own.
+        # logs their mean rewards along with its own mean.
         group.reward_log["reward/unfiltered"] = [*starvation.not_flat(), float(rewards.mean())]
 
     def _penalize_overlong(self, group: ScoredGroup, episodes: Sequence[Episode]) -> None:
@@ -349,7 +350,8 @@ def _by_episode(scores: Sequence[Score], episodes: Sequence[Episode]) -> list[fl
     """Return one reward function's score for each episode, with None for the episodes that have a
     fixed reward.
 
-    Those were not scored, so `scores` has no entry for them.
+    Those episodes, for example failed ones, did not go to the reward functions, so `scores` has no
+    entry for them.
     """
     values = (score.value for score in scores)
     return [next(values) if e.fixed_reward is None else None for e in episodes]
@@ -375,8 +377,8 @@ def _sample_logs(
 async def _play(episodes: Sequence[Episode], replies: Replies) -> None:
     """Generate replies for `episodes` until they are over.
 
-    Several episodes share only one request, because their tokens differ after that reply. Each then
-    continues in a task of its own.
+    If there are several episodes, they share only their first request, because their tokens differ
+    after that reply. Each then continues in a task of its own.
     """
     while await episodes[0].wants_reply():
         for episode, reply in zip(episodes, await replies.generate(episodes), strict=True):

@@ -165,7 +165,8 @@ class Scorer:
 
         Returns:
             None if the environment has worked on this prompt, and an error message if it has
-            failed. An empty string means that the episodes show neither.
+            failed. An empty string means that the episodes show neither, so the failure limit
+            ignores the group.
         """
         assert self.environment is not None
         section = self.environment.config.environment
@@ -180,7 +181,8 @@ class Scorer:
             # Any message besides the replies and the errors of tool calls is a real observation.
             has_observation = len(played.messages) > played.turns + played.call_errors
             if not played.error:
-                # If the environment has tools, an episode that never used one shows nothing.
+                # If the environment has tools, an episode that never used one does not show that
+                # the environment works.
                 if has_observation or (played.outcome == "done" and not episode.has_tools):
                     works = True
                 continue
@@ -197,7 +199,8 @@ class Scorer:
             only_failed_calls = played.calls > 0 and not has_observation
             if played.outcome == "error" and any_done and not only_failed_calls:
                 # Another episode has finished, so the model can avoid this error. That proves
-                # nothing if no tool call has worked here, as the other may just have used no tools.
+                # nothing if no tool call of this episode has worked, as the finished episode may
+                # just have used no tools.
                 works = True
             elif played.outcome not in LIMITS:
                 errors.append(played.error)
@@ -309,7 +312,8 @@ async def _open_after_outage(
     connection is waited for. A new run waits for nothing.
 
     Raises:
-        ConfigError: The error is not one to wait for, or it has lasted for the job's time limit.
+        ConfigError: The error is not one to wait for, or it has lasted for
+            `environment.outage_timeout_s`.
     """
     with contextlib.closing(Call(outages, resolved.sections.environment.key, None)) as call:
         while True:
@@ -381,7 +385,8 @@ async def open_scorer(
             images=images,
         )
         stack.push_async_callback(rewards.close)
-        # Everything has opened, so the `finally` below takes over the closing, with a time limit.
+        # Nothing has failed to open, so the `finally` below takes over closing the rewards and the
+        # filter, which it does with a time limit.
         opened = stack.pop_all()
     try:
         error_reward = resolved.sections.environment.error_reward

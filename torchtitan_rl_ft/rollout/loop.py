@@ -49,7 +49,8 @@ class RolloutLoop:
         evaluator: Evaluates and exports policies.
         engine_guard: Discards the samples of an engine that has given wrong results.
         deadlock_guard: Ends the role if rollout, serving and the trainers all wait for each other.
-        drain_note: The file that stores a request to drain, so that the request survives a restart.
+        drain_note: The file that stores a request to drain (finish the running groups, then end the
+            job), so that the request survives a restart.
     """
 
     def __init__(

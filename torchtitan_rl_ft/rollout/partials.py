@@ -4,8 +4,9 @@ Two things are stored: the tokens of replies that are still being generated (*ch
 finished turns of episodes with an environment. `PartialGroup` holds them in memory, and
 `PartialWriter` writes and restores them.
 
-The interval trades lost tokens against CPU time. Rollout and serving together used 7 µs per token
-without these writes, 10 µs with an interval of 256 tokens, and 31 µs with one of 16
+The interval between chunks (`recovery.partial_interval_tokens`) trades the tokens that a fault
+loses against CPU time. Rollout and serving together used 7 µs per token without these writes, 10 µs
+with an interval of 256 tokens, and 31 µs with one of 16
 (`python -m benchmarks.overhead --part partials`).
 """
 
@@ -133,7 +134,7 @@ class PartialGroup:
     def complete(self, finished: Sequence[Sample]) -> None:
         """Complete the `finished` samples in place with the tokens that were streamed earlier.
 
-        A packed response omits the leading tokens that this group already has. Raises
+        Serving's final response may omit the leading tokens that this group already has. Raises
         GenerationFailed if some of the omitted tokens never arrived.
         """
         for own, sample in zip(self.samples, finished, strict=True):

@@ -83,8 +83,8 @@ class PolicyExporter:
                 return
             if end is Unfinished.OWN_TRAINER and adapter:
                 raise ExportError(f"cannot export the adapter of step {step}: no trainer writes it")
-            # A user's own training program takes no orders, so export the weights that it has
-            # published to serving.
+            # A user's own training program does not write exports on request, so export the weights
+            # that it has published to serving.
             if end is Unfinished.OWN_TRAINER:
                 return await export_served(self._job, policy.version, target, record)
             if end is Unfinished.NOT_TAKEN:

@@ -79,9 +79,10 @@ class RunExports:
             return
         best = patiently(self._folder.export_best, lambda: self._select_series(record["series"]))
         floor = record["reward/floor"]
-        # A failed answer counts with the floor, the lowest reward seen so far, which may have
-        # dropped since the best export was evaluated. Adjust that export's mean reward to the
-        # current floor, so that failures count the same in both evaluations.
+        # In an evaluation, a failed answer gets the floor: the lowest reward of the series so far,
+        # and at most 0. The floor may have dropped since the best export was evaluated. Adjust that
+        # export's mean reward to the current floor, so that failures count the same in both
+        # evaluations.
         correction = best.get("eval_failed_share", 0) * (floor - best.get("eval_floor", 0))
         if record["reward/mean"] > best.get("eval_reward", -math.inf) + correction:
             await self._export(
@@ -94,8 +95,8 @@ class RunExports:
             )
 
     def _select_series(self, series: int) -> dict[str, Any]:
-        """Make the folder of the best export belong to evaluation series `series`, and return its
-        record.
+        """Make the folder of the best export belong to evaluation series `series`, and return that
+        export's record.
 
         A best export from another series is renamed with the suffix `_series_N`, and one that was
         set aside for this series is moved back. The record is empty if this series has no export
