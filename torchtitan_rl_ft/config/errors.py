@@ -38,7 +38,7 @@ class ConfigError(Exception):
 
     @property
     def exit_code(self) -> int:
-        # A later start can only work if every problem is one that may pass by itself.
+        # A later start can only work if every problem is transient, such as a hub outage.
         if self.problems and all(isinstance(each, Transient) for each in self.problems):
             return ExitCode.FAILED
         return ExitCode.CONFIG

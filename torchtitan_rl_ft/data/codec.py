@@ -83,8 +83,8 @@ class Codec:
         }
         hidden.update(turn_end)
         stops = [*ends, *(i for i in stop_ids if i in added and added[i].special)]
-        # Hide the tokens that stop a response, except closing tags: a response that stops at
-        # </answer> keeps that tag in its text.
+        # Leave the tokens that stop a response out of its text, except closing tags: a response
+        # that stops at </answer> keeps that tag.
         hidden.update(i for i in stops if i in added and not _closes_tag(tokenizer, i))
         end_ids = tuple(dict.fromkeys([*turn_end, *ends, *stop_ids]))
         return cls(tokenizer, end_ids, hidden, stop, folder)
@@ -102,7 +102,7 @@ class Codec:
         return self.tokenizer.encode(text, add_special_tokens=False).ids
 
     def images(self, prompt: str) -> list[ImageTokens]:
-        """Return the tokens of each image that a mark in `prompt` names.
+        """Return the tokens of each image in `prompt`, where a mark `<image ...>` stands for it.
 
         For a model that takes only text, marks are ordinary text, and the list is empty.
         """
@@ -168,8 +168,8 @@ class Codec:
         """Return the response that a reward function would get if the model wrote `text` and
         stopped.
 
-        Checks and previews use this to try rewards without an engine. The text is cut at end tokens
-        and stop strings, to which `stop` adds further strings. Text that the vocabulary cannot
+        Checks and previews use this to try rewards without an engine. The text is cut at end
+        tokens, at the codec's stop strings, and at those in `stop`. Text that the vocabulary cannot
         spell is not passed through the tokenizer, so that any reward can be tried with the toy
         model.
         """
@@ -203,6 +203,7 @@ def _turn_end(folder: Path, tokenizer: Tokenizer, ends: Sequence[int]) -> list[i
         case [tag, end, *_] if _closes_tag(tokenizer, tag) and tag not in ends:
             # The template writes a closing tag first, as in </answer><|im_end|>. The token after
             # the tag ends the turn if it is a known end token, or if it also ends a user's turn.
+            # Otherwise the tag itself does.
             closing = [end if end in (*ends, *after_user[:1]) else tag]
         case _:
             closing = after_assistant[:1]

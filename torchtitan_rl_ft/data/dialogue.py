@@ -40,7 +40,7 @@ from torchtitan_rl_ft.models.hf_config import optional_json
 from torchtitan_rl_ft.plugins.protocols import PluginContext, Prompt
 
 _CACHED = 64
-"""How many styles and how many dialogues are cached."""
+"""How many `Style` objects, and how many `Dialogue` objects, a `ChatFormat` caches."""
 
 
 class ChatFormat:
@@ -98,7 +98,7 @@ class ChatFormat:
             self._check_calls(style.template, bool(tools))
         # If the messages end with an assistant's message, the reply normally continues it. But
         # agents and verifiers environments follow OpenAI's API, where the reply is a new message.
-        # With them, only an assistant's message from the data is continued.
+        # With those two adapters, only an assistant's message from the data is continued.
         new_turn = False
         if messages and self._limits.adapter in ("agent", "verifiers"):
             new_turn = messages[-1]["role"] == "assistant" and messages[-1] not in own[-1:]
@@ -190,8 +190,8 @@ class Style:
     def escape(self, text: str, role: str) -> str:
         """Replace the first character of each template tag in `text` with its HTML entity.
 
-        This applies only to tags that have no token of their own. The model can tell those from
-        ordinary text only if the text is changed.
+        This applies only to tags that have no token of their own. Unless the text is changed, the
+        model cannot tell such a tag in it from one that the template wrote.
         """
         for tag in self._plain_tags[bool(self.tools) or role in TOOL_ROLES]:
             entity = "&lt;" if tag[0] == "<" else "&#91;"
@@ -221,7 +221,8 @@ class Style:
     def _added(self, message: dict[str, Any], own: Messages) -> dict[str, Any]:
         """Escape a message that the environment has added or changed.
 
-        If it contains the text of one of the data's `own` messages, that part is left as it is.
+        If the message contains the text of one of the data's `own` messages, that part is left as
+        it is.
         """
         role = message["role"]
         protected = self.protect(message, message["role"])
@@ -346,7 +347,8 @@ class Dialogue:
         for m in seen:
             text = style.escape(clip(m["content"], limit), m["role"])
             m["content"] = style.quoter.shorten(text, limit)
-        # These formats repeat a call's name or id with its result, so the template needs the calls.
+        # Mistral's format, and those with special tokens for calls, repeat a call's name or id with
+        # its result. So their templates need the reply's calls.
         calls = []
         if style.template.is_mistral or style.template.tokens:
             for call in self.parse(reply_ids, after=after).get("tool_calls", ()):
@@ -372,8 +374,8 @@ class Dialogue:
         opening = self._style.opening
         tail = [i for i in ids[-len(opening.encode()) :] if i >= 0] if opening else []
         if tail and decode(self._codec.tokenizer, tail).endswith(opening):
-            # The template's opening of a reply may have text after the thinking tag, so parse all
-            # of it.
+            # The template's generation prompt (`opening`) may have text after the thinking tag, so
+            # parse the whole of it.
             return self._thinking.after(opening)
         return opens_thinking(self._codec.tokenizer, ids)
 
@@ -403,8 +405,8 @@ def _token_forms(codec: Codec, model_path: Path) -> list[TokenForm]:
     """Return the tool-call formats whose special tokens are in the model's vocabulary.
 
     DeepSeek's formats count only for DeepSeek's own architecture. DeepSeek also ships its template
-    with models of other families, such as those distilled from R1, and those use the fallback
-    format.
+    with models of other families, such as those distilled from R1, and those models use the
+    fallback format, JSON in <tool_call> tags.
     """
     family = optional_json(model_path / "config.json").get("model_type")
     return [

@@ -61,7 +61,8 @@ logger = logging.getLogger(__name__)
 
 MIN_TASKS = 10
 """Data for an environment may just repeat a few rows, and leave it to the environment's seed to
-choose the task. With fewer distinct rows than this, each copy can count as a task of its own."""
+choose the task. With fewer distinct rows than this, each copy can count as a task of its own, so
+that some copies can be held out for evaluation."""
 
 SET_COLUMN = "eval_set"
 """The column that is added to every row if the job has named evaluation sets. It holds the name of
@@ -259,12 +260,13 @@ class DatasetSource:
             raise ValueError(
                 "the run was started with rl.data_source; unset data.path, or start a new run"
             )
-        # The constructor did not get this state, and the run reads images by another rule than the
-        # one it assumed. Read the data again by the run's rule.
+        # If the constructor did not get this state, it may have assumed another ImageRule than the
+        # one that the run has stored. Then read the data again by the run's rule.
         if state.get(IMAGE_RULE) != self._data.image_rule and not self._knows_run:
             self._read(state)
         # A run from an earlier release may have trained on rows that share a question with an
-        # evaluation prompt. It keeps those rows, because removing them would change its order.
+        # evaluation prompt. The run keeps those rows, because removing them would change the order
+        # of its prompts.
         shared = len(self._other_rows) - self.training_rows
         if shared and state.get("training_rows") == _digest(self._other_rows):
             self._train_on(self._other_rows)
@@ -301,8 +303,8 @@ class DatasetSource:
         self.training_rows = len(rows)
         self._visits = ShuffledVisits(len(rows), self._context.seed, self._config.shuffle)
         layout = self._data.layout
-        # The marker ":shown" only silences a warning, so adding it must not count as a change of
-        # the data.
+        # In the prompt template, ":shown" only silences the warning about a revealed answer. So a
+        # resume must not take its addition for a change of the data.
         template = self._config.prompt_template.replace(SHOWN + "}", "}")
         self._identity = {
             "content": self._data.fingerprint,
@@ -322,7 +324,7 @@ class DatasetSource:
         """Yield warnings about one data set, such as columns that the model never sees, or a prompt
         that reveals the answer.
 
-        Also add those about the chat template to `template_warnings`.
+        Also add the warnings about the chat template to `template_warnings`.
         """
         config = self._config
         yield from data.warnings
@@ -401,15 +403,17 @@ class DatasetSource:
         """Choose up to `limit` rows for the evaluation set `table`, and return their indices.
 
         The training rows with the same prompts are removed from `_other_rows`. If the set has data
-        of its own, that covers all its prompts, chosen or not. The prompts with the smallest hashes
-        are chosen, so the choice depends on neither the seed nor the order of the file.
+        of its own, the training rows that match any of its prompts are removed, even if that prompt
+        is not chosen. The prompts with the smallest hashes are chosen, so the choice depends on
+        neither the seed nor the order of the file.
         """
         data = self._sets[table.name]
         tasks = self._data.entries["prompt"]
         eval_tasks = data.entries["prompt"]
         if self._has_only_copies():
-            # Give each copy its own id in place of the shared hash. NumPy guarantees that
-            # RandomState's numbers never change, so every release holds out the same rows.
+            # The rows are copies with the same prompt hash, so give each its own id instead. NumPy
+            # guarantees that RandomState's numbers never change, so every release holds out the
+            # same rows.
             tasks = np.random.RandomState(0).permutation(self.rows)
             eval_tasks = tasks if data is self._data else self.rows + np.arange(len(data))
         hashes, first_rows = np.unique(eval_tasks, return_index=True)
@@ -444,8 +448,8 @@ class DatasetSource:
     def _reduction_warnings(
         self, table: EvalSet, data: Dataset, distinct: int, limit: int
     ) -> Iterator[str]:
-        """Yield warnings if only a part of an evaluation set's rows is used, because its results
-        are then not comparable with those of other tools.
+        """Yield warnings if only a part of an evaluation set's rows is used, because the set's
+        results are then not comparable with those of other tools.
 
         `distinct` is the number of different prompts in `data`, and `limit` is the most that are
         evaluated.
@@ -483,8 +487,8 @@ class DatasetSource:
         """Return `rows` without the training rows that would leak an evaluation task.
 
         Such a row has the last user message and the answer of an evaluation prompt, and differs
-        only in other messages, such as the system prompt. Doubtful rows are kept, with a warning.
-        If an environment sets the task, all rows are kept, and this only warns.
+        only in other messages, such as the system prompt. Rows for which that is in doubt are kept,
+        with a warning. If an environment sets the task, all rows are kept, and this only warns.
 
         Args:
             rows: The indices of the training rows so far.
@@ -505,7 +509,8 @@ class DatasetSource:
             return rows
         asking = rows[np.isin(entries["question"], evaluation["question"])[rows]]
         same, similar = shared_questions(entries[asking], evaluation, held_out)
-        # Removing these rows would leave nothing to train on, so keep them and warn instead.
+        # If all rows would leak an evaluation task, none would be left to train on. So keep them,
+        # and warn instead.
         if same.sum() == len(rows):
             same, similar = similar, same
         where = "held out" if held_out else f"in {data.name}"
@@ -664,8 +669,8 @@ def _open(
 def _open_set(data: DataSection, table: EvalSet, read: Callable[..., Dataset]) -> Dataset:
     """Open the data of an evaluation set.
 
-    The set's own keys override those of `[data]`, and an error names the set's keys instead of
-    those.
+    The set's own configuration keys override those of `[data]`. For a named set, errors are
+    reworded to refer to the set's keys.
     """
     path = table.path or data.path
     subset = table.subset or (data.subset if path == data.path else "")

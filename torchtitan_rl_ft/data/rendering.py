@@ -104,8 +104,8 @@ class Renderer:
         if self._rendered.text_of(prompt.raw):
             whole = [{"role": "user", "content": prompt.text}], config.chat_template_kwargs
             return self._unrender(prompt.text) or whole
-        # A plug-in data source may have put more into the text than its `raw` string has, such as a
-        # system message. For such a prompt, first try to parse the text itself.
+        # A plug-in data source may have put more into `prompt.text` than the string `prompt.raw`
+        # has, such as a system message. For such a prompt, first try to parse the text itself.
         raw_is_complete = prompt.raw and (config.path or isinstance(prompt.raw, list))
         if prompt.text and not raw_is_complete:
             found = self._unrender(prompt.text)
@@ -130,7 +130,8 @@ class Renderer:
         if not names or not messages:
             return messages, common
         # Find the arguments that reproduce the prompt's text. The row alone does not show whether
-        # its nulls were Arrow's padding, or whether the template refused its arguments.
+        # Arrow added its nulls for keys that only other rows have, or whether the template refused
+        # the row's arguments.
         options = [common | row_arguments(row, names, columnar)[0] for columnar in (False, True)]
         for arguments in [*options, common]:
             if self.chat.try_render(messages, arguments) == prompt.text:
@@ -208,7 +209,8 @@ class Renderer:
         """Yield a warning for each part of one row that the chat template ignores or refuses."""
         if text := self._rendered.text_of(example.prompt):
             for problem in self._not_applied(example, text):
-                # Mark the problem as reported, so that `text` does not log it a second time.
+                # Mark the problem as reported, so that the method `text` does not log it a second
+                # time.
                 self._refusals.first(problem)
                 yield problem
             return
@@ -218,7 +220,8 @@ class Renderer:
             text = self.chat.render(messages, arguments)
         except ValueError as e:
             if self.chat.try_render(messages, self._config.chat_template_kwargs) is not None:
-                # Mark the refusal as reported, so that `text` does not log it a second time.
+                # Mark the refusal as reported, so that the method `text` does not log it a second
+                # time.
                 self._refusals.first(str(e))
                 yield _without_arguments(example, e)
             return
@@ -249,8 +252,9 @@ class Renderer:
     def _is_rendered(self, messages: Messages, text: str) -> bool:
         """Return whether the `messages` seem to contain a chat that is already formatted.
 
-        They do if a message starts with a special token or another model's turn markup. They also
-        do if the last one already has the special tokens that the template puts after it in `text`.
+        That is so if a message other than an assistant's starts with a special token or another
+        model's turn markup, or if the last such message already has the special tokens that the
+        template puts after it in `text`.
         """
         asked = [m["content"].strip() for m in messages if m["role"] != "assistant"]
         end = text.rpartition(asked[-1] or text)[2].strip()
@@ -264,8 +268,8 @@ class Renderer:
     def _with_system(self, raw: str | Messages, system: str) -> Messages:
         """Return `raw` as messages.
 
-        Unless they have a system message already, put `system` in front, or `data.system_prompt` if
-        `system` is empty.
+        Unless `raw` has a system message already, put one in front. Its text is `system`, or
+        `data.system_prompt` if `system` is empty.
         """
         messages = [{"role": "user", "content": raw}] if isinstance(raw, str) else raw
         system = system or self._config.system_prompt

@@ -42,7 +42,8 @@ READ_BYTES = 32 * 1024
 """A stream is parsed in pieces of at most this size, so that other tasks can run in between."""
 
 BYTES_PER_TOKEN = 64
-"""One token takes about this many bytes in a stream. It serves to estimate the work of parsing."""
+"""One token takes about this many bytes in a stream. The work of parsing is estimated with it, to
+decide when to let other tasks run."""
 
 
 class EngineUnreachable(Exception):
@@ -50,7 +51,7 @@ class EngineUnreachable(Exception):
 
 
 class EngineTimeout(EngineUnreachable):
-    """The engine did not answer in time. If the timeout was short, it may only be busy."""
+    """The engine did not answer in time. After a short timeout, the engine may just be busy."""
 
 
 class EngineRefused(Exception):
@@ -71,7 +72,8 @@ class EngineClient:
     Args:
         name: The engine's name in error messages.
         half: Whether this is a prefill or decode engine, which does half of each request. SGLang
-            requires a bootstrap host and room in every request to such an engine.
+            requires `bootstrap_host` and `bootstrap_room`, which pair the two halves, in every
+            request to such an engine.
         admin_key: The key for requests that control the engine. Without it, they carry `api_key`.
         api_key: The key for generation and for read-only requests.
     """
@@ -124,7 +126,8 @@ class EngineClient:
     async def warming_up(self, timeout_s: float) -> bool:
         """Return whether SGLang is still running the warm-up request that it sends to itself.
 
-        SGLang gives the same answer while generation is suspended for a weight update.
+        The result is also True while generation is suspended for a weight update, because SGLang
+        answers /ready with 503 in both cases.
         """
         try:
             await self._bytes("GET", "/ready", None, timeout_s)
@@ -406,8 +409,8 @@ class EngineClient:
     ) -> aiohttp.ClientResponse:
         """Send a request, and return as soon as the response's headers have arrived.
 
-        Only UPLOADS requests with images are in this method at a time, which limits the memory that
-        their files take.
+        At most `UPLOADS` requests with images are sent at a time, which limits the memory that
+        their image files take.
         """
         has_images = body is not None and "image_data" in body
         async with self._uploads if has_images else contextlib.nullcontext():

@@ -53,8 +53,8 @@ class Incarnation:
         self._on_trial = slot.policy.parked
         """Whether this engine is the retry of a slot that is parked after repeated failures."""
         self.lost: RefillGate | None = None
-        """The condition that the replacement must wait for before it takes a version. It is set at
-        retirement."""
+        """The condition (`rollout.refill_start`) that this engine's replacement must wait for
+        before it starts or installs weights. It is set at retirement."""
         self._preempted: asyncio.Future[tuple[str, float]] = (
             asyncio.get_running_loop().create_future()
         )
@@ -98,8 +98,8 @@ class Incarnation:
         finally:
             for task in tasks:
                 task.cancel()
-            # Decide whether a request may be to blame for this end, unless another engine of the
-            # unit has ended first and decided it.
+            # Decide whether a request may have crashed the engine, unless another engine of its
+            # prefill/decode unit has ended first and decided that.
             if engine.incident.fatal is None:
                 planned = self.ending or engine.evicted
                 engine.incident.fatal = not (planned or self._node_is_lost or self._remedied)
@@ -112,7 +112,7 @@ class Incarnation:
         settings.
 
         If no other setting is left to try, the end counts like a crash, so that serving can find a
-        prompt that causes it.
+        prompt that causes the lack of memory.
 
         Returns:
             The lack of memory in words, or "" if the engine ended for another reason.
@@ -146,11 +146,11 @@ class Incarnation:
         return self._worker.returncode if self._worker else self.engine.process.returncode
 
     async def _join_when_up(self) -> str:
-        """Join the prefill/decode unit only once the engine is up, and then wait for another member
-        to end.
+        """Join the prefill/decode unit, whose engines end together, only once this engine is up.
+        Then wait for another of them to end.
 
-        The retry of a parked slot joins this late, so that a failed start does not end the unit's
-        other engines.
+        An engine that retries a slot after repeated failures joins this late, so that a failed
+        start does not end the unit's other engines.
         """
         await self.engine.up.wait()
         return await self._unit.join(self.engine)
@@ -191,8 +191,8 @@ class Incarnation:
     async def _keep_current(self) -> str:
         """Wait until the engine is up, and then install each version that becomes its target.
 
-        A standby engine first waits for its promotion. This never returns: it raises `Retire` if an
-        install shows that the engine must be replaced.
+        A standby engine first waits until it is made active. This never returns: it raises `Retire`
+        if an install shows that the engine must be replaced.
         """
         engine, changes = self.engine, self.engine.changes
         await self._wait_until_up()
@@ -212,8 +212,8 @@ class Incarnation:
 
     @property
     def _promoted(self) -> bool:
-        """Whether a standby engine has been made active and may start serving. A suspect one must
-        first pass its health check."""
+        """Whether a standby engine has been made active and may start serving. An engine that is
+        suspected of a fault must first pass its health check."""
         return self.engine.role is EngineRole.ACTIVE and self.engine.state is EngineState.STANDBY
 
     @property
@@ -223,7 +223,8 @@ class Incarnation:
     def _behind(self) -> bool:
         """Return whether the engine lacks its target version, and may install it now.
 
-        A suspect engine may not, until it has passed its health check.
+        An engine that is suspected of a fault may not install, until it has passed its health
+        check.
         """
         engine, target = self.engine, self._target
         return (
@@ -293,8 +294,8 @@ class Incarnation:
             return False
 
     async def _record(self) -> None:
-        """Store the engine's record in the session, so that a later serving role can adopt or kill
-        it."""
+        """Store the engine's record in the serving session, so that a later serving process can
+        adopt or kill the engine."""
         await asyncio.to_thread(self._shared.records.put, self.engine.record())
 
     # End ------------------------------------------------------------------------------------
@@ -302,8 +303,8 @@ class Incarnation:
     async def _retire(self, reason: str) -> None:
         """Take the engine out of routing, kill its processes, and report its exit.
 
-        Its client is fenced before the kill, so that no request can reach another process that
-        takes over the address.
+        The engine's client stops sending (`fence`) before the kill, so that no request can reach
+        another process that takes over the address.
         """
         engine, shared = self.engine, self._shared
         self.lost = shared.refill_gate(engine.plan)

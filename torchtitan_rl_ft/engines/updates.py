@@ -34,8 +34,9 @@ INSTALL_RETRY_DELAY_S = 0.2
 SUPERSEDED_RECHECK_S = 2.0
 """How long an engine waits for a newer target before it tries a superseded version again.
 
-A superseded version does not count as a failure of the engine. If the trainers publish faster than
-a transfer takes, every target may be superseded before it arrives.
+A version is superseded if a newer one replaces it during its transfer. That does not count as a
+failure of the engine. If the trainers publish faster than a transfer takes, every target may be
+superseded before it arrives.
 """
 
 DAMAGED_RECHECK_S = 30.0
@@ -79,7 +80,8 @@ async def update(engine: Engine, target: Target, shared: Shared) -> None:
 def _is_outdated(engine: Engine, target: Target, shared: Shared) -> bool:
     """Return whether the engine should stop trying to install `target`.
 
-    It should if another target has replaced this one, or if the trainers want its GPU memory.
+    It should stop if another target has replaced this one, or if the GPU memory of colocated
+    engines is lent to the trainers.
     """
     return shared.target_for(engine.plan) is not target or shared.memory_lent
 
@@ -102,14 +104,15 @@ async def _prove_or_install(engine: Engine, target: Target, shared: Shared) -> N
     """Install `target` on the engine, and retry after a failure.
 
     An engine that was adopted from an earlier serving process may already hold the version, so its
-    checksums are tried first. Raises Retire if the engine has to be replaced, and WeightsInvalid if
-    the version is damaged.
+    checksums are checked before any install. Raises Retire if the engine has to be replaced, and
+    WeightsInvalid if the version is damaged.
     """
     numbered, installer = target.numbered, shared.installer(engine.slot)
     proof = target.proof
     if not engine.same_layout:
         # The exact checksums assume a dtype or sharding that this external engine does not have.
-        # Use the weaker "witness" proof, which needs none.
+        # Use the weaker "witness" proof instead, which only compares the checksums of engines with
+        # each other.
         proof = Proof(proof.model_digest, None, proof.tower)
     if engine.unproved:
         engine.unproved = False
@@ -175,8 +178,8 @@ async def _install(
             engine.client, numbered, proof, digest_before, engine.checksums
         )
     except EngineRefused:
-        # The engine may have refused because the files are damaged. If so, this raises an error
-        # that blames the version instead.
+        # The engine may have refused because the files are damaged. If so, `verify` raises an error
+        # that blames the version instead of the engine.
         await installer.verify(numbered)
         raise
 
@@ -196,7 +199,8 @@ def _needs_drain(engine: Engine, installer: Installer, shared: Shared) -> bool:
 async def _prove_checkpoint(engine: Engine, target: Target, shared: Shared) -> None:
     """Check by checksum that an engine of a frozen group holds its checkpoint, and let it serve.
 
-    Such an engine takes no published versions. Raises Retire if the check fails.
+    An engine of a frozen group keeps the weights that it started with, and installs no published
+    versions. Raises Retire if the check fails.
     """
     engine.unproved = False
     async with exclusive(engine, shared.rollout.install_timeout_s):

@@ -131,8 +131,9 @@ class Step:
     and the environment has `state_dict`."""
 
     ask: Ask | None = None
-    """What an agent requests for the next reply, such as its row and stop strings. It is None if
-    the environment is not an agent, or if the episode is over."""
+    """What an agent requests for the next reply, such as the conversation that the reply continues,
+    and its stop strings. It is None if the environment is not an agent, or if the episode is
+    over."""
 
     error: str = ""
     """The message of a ModelError that the environment raised to end the episode, or else empty."""
@@ -177,8 +178,9 @@ class Instance:
         """Begin an episode for the data `row`, and return its first messages and its tools.
 
         If the environment reports that it is busy, this waits and tries again. It gives up once no
-        episode of the pool has advanced for `environment.timeout_s`. For `expected`, see
-        `Cue.expected`.
+        episode of the pool has advanced for `environment.timeout_s`. When an agent's episode is
+        repeated, `expected` identifies the first request that the journal has of it (see
+        `Cue.expected`).
         """
         pool = self._pool
         began_s = clock.now()
@@ -293,7 +295,8 @@ class Instance:
     async def _score(self, call: Call | None, limit_s: float, **arguments: Any) -> Score:
         """Run one reward function in the worker.
 
-        If `call` is given, retry a failure for as long as the outage rules say so.
+        If `call` is given, it decides after each failure whether to retry, or whether the model or
+        a service is at fault (plugins/outages.py).
         """
         if call is None:
             return await self._score_once(limit_s, arguments)
@@ -318,8 +321,8 @@ class Instance:
             score = Score.failed(failed["error"], Contact.of(failed))
         else:
             score = Score(**answer["score"], contact=self.contact)
-        # `self.contact` describes all of `finish`. It keeps the first network contact of its calls,
-        # and ignores that of a failed reward, which the score carries.
+        # `self.contact` says which network services the whole of `finish` used. Keep the value from
+        # the first call that used any. A failed reward's value is only stored in its score.
         if earlier.used or score.error:
             self.contact = earlier
         return score
@@ -354,7 +357,8 @@ class Instance:
             else:
                 await pool._retire([worker])
         finally:
-            # The environment may have room now, so wake the episode that has waited longest.
+            # This episode has freed its resources, so wake the episode that has waited longest in
+            # `reset` because the environment was busy.
             if waiting := [freed for freed in pool._waiting.values() if not freed.is_set()]:
                 waiting[0].set()
             pool._free.release()
@@ -376,7 +380,8 @@ class Instance:
         try:
             return await with_judges(attempt)
         except NoJudge:
-            # This command runs no engines, so code that needs a judge has no result.
+            # A command such as `torchtitan preview` runs no engines, so code that needs a judge
+            # model has no result.
             return {"reward": None, "score": {}}
 
     async def _ask(self, method: str, limit_s: float = 0.0, **arguments: Any) -> Answer:
@@ -439,7 +444,7 @@ class EnvironmentPool:
         self.epochs_per_step = 0.0
         self._reward_timeout_s = resolved.sections.rl.reward_timeout_s
         self._start_timeout_s = max(START_TIMEOUT_S, config.timeout_s)
-        # `close` has several stages, and each may take this part of the role's time to clean up.
+        # `close` has several stages, and each may take a quarter of `rollout.cleanup_timeout`.
         self._grace_s = resolved.sections.rollout.cleanup_timeout / 4
         self._setup = _setup(resolved)
         self.mask = Mask(config.ignored_patterns)
@@ -552,8 +557,8 @@ class EnvironmentPool:
             await asyncio.to_thread(shutil.rmtree, self._folder, ignore_errors=True)
 
     async def _probe(self, rewards: list[str]) -> None:
-        """Construct the environment in a first worker, to learn what it offers and which of the
-        reward functions in `rewards` need its instance.
+        """Construct the environment in a first worker, to learn whether it gives rewards and
+        snapshots, and which of the reward functions in `rewards` need its instance.
 
         Raises ConfigError if the chosen recovery cannot work.
         """
@@ -582,6 +587,8 @@ class EnvironmentPool:
         if rewards == self.hosted_rewards:
             self._idle.append(worker)
         else:
+            # This worker has imported reward functions that the other workers will not import. Stop
+            # it, so that every episode runs in the same kind of process.
             await self._retire([worker])
 
     async def _describe(self, rewards: list[str]) -> tuple[Worker, Answer]:
@@ -603,8 +610,6 @@ class EnvironmentPool:
         try:
             accepted(await call(worker, "construct", timeout_s))
         except BaseException:
-            # This worker has imported reward functions that the other workers will not import. Stop
-            # it, so that every episode runs in the same kind of process.
             await self._retire([worker])
             raise
         return Instance(self, worker)
@@ -637,8 +642,8 @@ class EnvironmentPool:
             self._warn(f"the tool {tool} has failed in all of its {count} calls. The last {error}")
 
     def _show_first(self, error: str, traceback: str) -> None:
-        """Warn about the first error that counts as the model's failure, because it may really be a
-        bug in the user's agent.
+        """Warn about the first error that counts as the model's failure, because its real cause may
+        be a bug in the user's agent.
 
         The console shows only the first line of a warning, so that line includes a short form of
         the stack.
