@@ -164,8 +164,8 @@ def replace_folder(source: Path, target: Path) -> None:
 
     def replace() -> None:
         with _turn_to_replace(target):
-            # This function is repeated after a storage failure, and a second swap would undo the
-            # first.
+            # `patiently` repeats this function after a storage failure, and a second swap would put
+            # the old folder back.
             already_swapped = target.exists() and os.path.samestat(target.stat(), new)
             if not already_swapped:
                 _swap(source, target)
@@ -178,7 +178,7 @@ def hidden_by_a_kill(target: Path) -> Path | None:
     """Return the backup of `target` if a writer was killed while replacing it, or else None.
 
     In that case `target` itself is missing. This lets a reader find the folder without changing
-    anything; `finish_replacing` would move it back.
+    anything; `finish_replacing` would move the backup back to `target`.
     """
     target = target.resolve()
     previous = _beside(target, "previous")
@@ -251,9 +251,10 @@ def _beside(target: Path, suffix: str) -> Path:
 def replacing_folder(target: Path, *, first_wins: bool = False) -> Generator[Path]:
     """Yield an empty folder, which replaces `target` if the block succeeds.
 
-    Unlike `atomic_folder`, this takes no lock, so a frozen replica group cannot block the next one.
-    In return, an existing `target` is deleted before the new folder takes its place. With
-    `first_wins`, an existing `target` is kept, and the new folder is discarded. Raises OSError.
+    Unlike `atomic_folder`, this takes no lock, so a writer that hangs, such as a frozen replica
+    group, cannot block the next writer. In return, an existing `target` is deleted before the new
+    folder takes its place. With `first_wins`, an existing `target` is kept, and the new folder is
+    discarded. Raises OSError.
     """
 
     def create() -> Path:
@@ -398,7 +399,7 @@ def _locked(path: Path) -> Generator[None]:
     while True:
         with open(path, "a") as file:
             lock_if_supported(file, wait=True)
-            # The previous holder deleted this file while we waited for it, so lock a new one.
+            # If the lock's previous holder has deleted this file meanwhile, lock a new file.
             if not is_at(file.fileno(), path):
                 continue
             try:

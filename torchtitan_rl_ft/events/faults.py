@@ -6,8 +6,8 @@ processes of a lost node share one record. A drained node is not a fault, nor is
 was cleared.
 
 There are two kinds of fault. A process that fails has an *outage* (outages.py), and its fault is
-over when that ends. A part that keeps running but is wrong or slow has a *symptom*, and a guard's
-verdicts open and close its fault.
+over when that ends. A part that keeps running but is wrong or slow has a *symptom*. The verdicts of
+a *guard*, the check that looks for that symptom, open and close its fault.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ SIGNAL_S = 5.0
 cluster scheduler may signal all processes at once, and some exit before the job has reacted."""
 
 _STORAGE = ("storage", ("storage",))
-"""The key of a storage failure in `Faults._lasting`."""
+"""The (symptom, parts) key under which `Faults._lasting` holds a current storage failure."""
 
 
 @dataclass(eq=False)
@@ -51,11 +51,12 @@ class FaultRecord:
     """The step that was being trained when the fault occurred."""
     nodes: tuple[str, ...] = ()
     symptom: str = ""
-    """The `ev.Symptom` that a guard has found, or "" for a process that crashed or hung."""
+    """The `ev.Symptom` of a part that keeps running but is wrong or slow, or "" for a process that
+    crashed or hung."""
     verdict: str = ""
     lost_s: float = 0.0
-    """The lost time that the guard has reported with the symptom. The time of a restart is not
-    included, because its outage counts that."""
+    """The time that a wrong or slow part has cost, as its fault events report it. The time of a
+    restart is not included, because the process's `Outage` counts that."""
     injected: bool = False
     noticed: bool = True
     """Whether the job has detected the fault. It is False while the only event is the fault's
@@ -97,8 +98,8 @@ class Faults:
 
     def __init__(self, outages: Outages, limit: int | None = None) -> None:
         self.new: FaultRecord | None = None
-        """The record that the most recent event has opened, if it has opened one. Alerts are sent
-        for it."""
+        """The record that the most recent event has opened, or None. Alerts are sent for this
+        record."""
         self._outages = outages
         self._records: deque[FaultRecord] = deque(maxlen=limit)
         self._evicted: Counter[str] = Counter()
@@ -112,7 +113,8 @@ class Faults:
         """For each part with a current fault, the record that further events about that part join.
         """
         self._lasting: dict[tuple[str, tuple[str, ...]], FaultRecord] = {}
-        """The faults that a later verdict may repeat, decide or clear, by their symptom and parts.
+        """The faults that have a symptom, such as a slow part or failing storage, by symptom and
+        parts. They are kept because a later verdict may confirm one, name its culprit, or clear it.
         """
         self._nodes: dict[str, tuple[str, ...]] = {}
         """The nodes on which each process was last started."""
@@ -251,10 +253,11 @@ class Faults:
         return self._blame(name, record)
 
     def _shared_cause(self, event: ev.TypedEvent) -> FaultRecord | None:
-        """Return the earlier fault that explains this exit, if it is one for which all groups exit.
+        """Return the earlier fault that explains this exit, if that fault makes all trainer groups
+        exit.
 
-        That is a batch with non-finite results, or a wrong result that could not be traced to one
-        group.
+        Such a fault is a batch with non-finite results, or a wrong result that could not be traced
+        to one group.
         """
         code = event.returncode if isinstance(event, ev.Exit) else None
         for record in reversed(self.of_last_segment()):
@@ -266,8 +269,8 @@ class Faults:
         return None
 
     def _under_way(self, name: str) -> FaultRecord | None:
-        """Return the fault from which the part is still recovering, if any. It explains why the
-        replacement does not answer yet."""
+        """Return the fault from which the part is still recovering, if any. That fault explains why
+        the part's replacement does not answer yet."""
         outage = self._outages.open.get(name)
         if outage and outage is self._awaited.get(name):
             return next((r for r in reversed(self._records) if name in r.down), None)
@@ -287,7 +290,8 @@ class Faults:
         """Add a process that has ended with its node to the one record of that lost node."""
         name = event.subject
         # The process may already have a record from an early sign of the node's loss, such as a
-        # failed probe. That record becomes the node's, or is removed if the node has one.
+        # failed probe. That record becomes the node's record, or is removed if the node has a
+        # record already.
         own = self._joins.get(name)
         if own is not None and (own.ended or own.symptom):
             own = None
@@ -309,8 +313,8 @@ class Faults:
         del self._joins[outage.name]
 
     def _excuse_if_signalled(self, record: FaultRecord) -> None:
-        """Excuse a process's exit if it came while the job was stopping, or just before (see
-        `SIGNAL_S`)."""
+        """Leave a process's fault out of the counts if it came while the job was stopping, or just
+        before (see `SIGNAL_S`)."""
         # An engine's fault needs no exit event to be excused. When a signalled engine fails a
         # request, serving may retire it before seeing it exit.
         ended = record.ended or record.role == "engine"
@@ -322,8 +326,8 @@ class Faults:
         events or verdicts."""
         self._joins.pop(name, None)
         for symptom, parts in list(self._lasting):
-            # A new rollout role reports a service's outage again if it still meets one, so the old
-            # report ends here.
+            # If a service that the user's code calls is still down, a restarted rollout role
+            # reports that again. So the old role's report ends here.
             reported_anew = name == "rollout" and symptom == ev.Symptom.SERVICE
             if parts == (name,) or reported_anew:
                 record = self._lasting.pop((symptom, parts))
@@ -334,21 +338,22 @@ class Faults:
         """Mark a part as recovered in its records, now that its outage has ended."""
         del self._awaited[name]
         # A standby engine may end the outage before the lost engine's exit is reported. That exit
-        # must still join the old record, so keep the link in that case.
+        # must still join the old record, so keep the entry in `_joins` in that case.
         if role_of(name) != "engine" or event.subject == name:
             self._joins.pop(name, None)
         for record in self._records:
             if name in record.down and record not in self._lasting.values():
                 record.down.remove(name)
-                # The process came back in this job, so its exit was not part of a stop after all.
+                # The process came back in this job, so its exit was not part of the job's stop, and
+                # counts as a fault after all.
                 if record.number > self._earlier:
                     record.excused = False
 
     # Parts that keep running ------------------------------------------------------------
 
     def _verdict(self, event: ev.Fault) -> None:
-        """Apply a guard's verdict on a part that keeps running: open its fault, update it, or clear
-        it."""
+        """Apply a verdict on a part that keeps running but is wrong or slow: open its fault record,
+        update the record, or mark the fault as over."""
         symptom = str(event.phase)
         parts = event.parts or [event.subject]
         if symptom == ev.Symptom.STORAGE:
@@ -378,8 +383,8 @@ class Faults:
                 record.down.update(parts)
 
     def _continued(self, symptom: str, parts: list[str]) -> FaultRecord | None:
-        """Remove from `_lasting` and return the fault that a new verdict repeats, decides or
-        clears, if there is one."""
+        """Remove from `_lasting` and return the earlier fault with this `symptom` that includes all
+        `parts`, if there is one. A new verdict updates that fault."""
         for key in self._lasting:
             if key[0] == symptom and set(parts) <= set(key[1]):
                 return self._lasting.pop(key)
@@ -390,8 +395,8 @@ class Faults:
     def _run(self, event: ev.Run) -> None:
         """Handle the start or the end of a job.
 
-        A job that ends for bad input before it has trained has all its faults excused. A start
-        begins a new run segment, whose events join no earlier record.
+        A job that ends for bad input before it has trained has all its faults left out of the
+        counts. A start begins a new run segment, whose events join no earlier record.
         """
         if event.bad_input and not self._trained:
             for record in self.of_last_segment():
@@ -399,8 +404,8 @@ class Faults:
         if not event.starts_segment:
             if event.exit_code:
                 for name, record in self._joins.items():
-                    # No process has exited for this fault. It has ended the whole job instead, so
-                    # it counts as not recovered.
+                    # The job has failed, and no process exit was reported for this fault. So the
+                    # fault has ended the whole job, and counts as not recovered.
                     if not record.ended:
                         record.down.add(name)
             return
@@ -429,10 +434,10 @@ class Faults:
                 return
 
     def _commit(self, event: ev.Commit) -> None:
-        """Note a committed step. Faults that are over by now take no further events, except those
-        of engines."""
-        # This is the job's first commit. It has started every process anew, so all faults of
-        # earlier jobs are recovered.
+        """Note a committed step. Later events no longer join the records of faults that are over by
+        now, except for the faults of engines."""
+        # The job has started every process anew. So at its first commit, all faults of earlier jobs
+        # count as recovered.
         if not self._trained:
             for record in self._records:
                 if record.number <= self._earlier:

@@ -116,7 +116,7 @@ def write_side_files(
 ) -> None:
     """Write the export's config, tokenizer, processor settings and weight index into `folder`.
 
-    These are all files except the weights and the record. Raises ModelConfigError or OSError.
+    These are all files except the weights and `export.json`. Raises ModelConfigError or OSError.
     """
     _write_metadata(folder, metadata, dtype)
     if max_pixels:
@@ -129,8 +129,8 @@ def write_side_files(
 def export_folder(target: Path, dtype: str, record: Mapping[str, Any]) -> Generator[Path]:
     """Yield an empty folder for the caller to fill with an export's files.
 
-    If the block succeeds, the folder gets its record and atomically replaces `target`. Raises
-    ExportError.
+    If the block succeeds, the folder gets `record` as its `export.json`, and atomically replaces
+    `target`. Raises ExportError.
     """
     if dtype not in DTYPES:
         raise ExportError(f"cannot export as {dtype!r}: choose from {', '.join(DTYPES)}")
@@ -144,7 +144,8 @@ def export_folder(target: Path, dtype: str, record: Mapping[str, Any]) -> Genera
 
 
 def adopt_export(folder: Path, target: Path, dtype: str, record: Mapping[str, Any]) -> None:
-    """Add the record to a `folder` that the trainer's ranks have filled, and move it to `target`.
+    """Add `export.json` to a `folder` that the trainer's ranks have filled, and move the folder to
+    `target`.
 
     If the storage fails, only these last steps are repeated, so the weights are not written again.
     The caller removes whatever is left at `folder` afterwards. Raises ExportError or OSError.
@@ -162,7 +163,7 @@ def adopt_export(folder: Path, target: Path, dtype: str, record: Mapping[str, An
         _complete(folder, files, target, dtype, record)
         fsync_tree(folder)
         # If the export was given up and its folder deleted meanwhile, copying the user's files has
-        # recreated the folder without the record. Fail in that case.
+        # recreated the folder without `export.json`. Fail in that case.
         (folder / RECORD_FILE).stat()
 
     patiently(folder, complete)
@@ -172,8 +173,8 @@ def adopt_export(folder: Path, target: Path, dtype: str, record: Mapping[str, An
 def _complete(
     folder: Path, files: list[str], target: Path, dtype: str, record: Mapping[str, Any]
 ) -> None:
-    """Write the record, which lists the export's own `files`, and copy over the files that the user
-    added to the earlier export at `target`."""
+    """Write `export.json`, which lists the export's own `files`, and copy into `folder` the files
+    that the user added to the earlier export at `target`."""
     own = {"dtype": dtype, "written_by": _WRITER, "files": files}
     write_json(folder / RECORD_FILE, {**record, **own})
     # Check the target again, because it may have changed in the minutes that writing took.
@@ -211,7 +212,7 @@ def _write_metadata(folder: Path, source: Path, dtype: str) -> None:
     """Copy the config and tokenizer from `source`, and set their dtype and end tokens."""
     config = read_hf_config(source)
     copy_metadata(source, folder)
-    # Set both names of the key: transformers 5 reads "dtype", and transformers 4 "torch_dtype".
+    # The config's dtype has two keys: transformers 5 reads "dtype", and 4 reads "torch_dtype".
     for name in ("text_config", "vision_config"):
         if part := config.get(name):
             for key in part.keys() & {"dtype", "torch_dtype"}:

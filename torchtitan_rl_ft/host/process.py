@@ -7,7 +7,8 @@ has ended. In between it runs no code, but still holds its memory, GPUs, locks a
 usually takes a moment, but it can last forever if a GPU has failed. So the waits for an exit also
 end once a process has been exiting for `EXIT_WAIT_S`, and the waits after a kill have a deadline.
 
-This module uses only the standard library, because the session's reaper imports it.
+This module uses only the standard library, because the reaper, the process that kills an expired
+serving session's engines, imports it.
 """
 
 from __future__ import annotations
@@ -51,7 +52,7 @@ _START_TICKS, _PENDING_SIGNALS, _EXIT_STATUS = 19, 28, 49
 
 _adopted_before: list[int] = []
 """For each `adopting_orphans` block that is open, the value that this process's subreaper flag had
-when the block began."""
+when the block began. It is restored when a block ends."""
 
 
 def describe(returncode: int | None) -> str:
@@ -103,8 +104,8 @@ class Child:
     def returncode(self) -> int | None:
         """The return code as `subprocess` reports it, or None while the process runs.
 
-        A process that does not finish exiting gets its code from /proc, once it has been seen
-        exiting for `EXIT_WAIT_S`.
+        If the process is stuck in its exit, as after a GPU failure, the code is read from /proc,
+        once it has been seen exiting for `EXIT_WAIT_S`.
         """
         returncode = self._popen.poll()
         if returncode is None and self._exiting_with is None:
@@ -124,7 +125,7 @@ class Child:
         return returncode
 
     def resume(self) -> None:
-        """Let a process that was started `held` run its program."""
+        """Let a process that `spawn(held=True)` has left waiting run its program."""
         if self._popen.stdin is not None:
             with self._popen.stdin as pipe, contextlib.suppress(BrokenPipeError):
                 # The pipe is broken if the process was killed while it was held.
@@ -246,7 +247,7 @@ async def wait_exit(target: ProcessId, poll_s: float | None = None) -> int | Non
     """Wait until `target` is gone, or has been exiting for `EXIT_WAIT_S`. It need not be a child.
 
     Args:
-        target: The process to wait for. That it is gone is seen at once.
+        target: The process to wait for. The wait ends at once when it is gone.
         poll_s: How often to look whether it is exiting. `EXIT_WAIT_S` is counted in whole polls.
 
     Returns:
@@ -339,7 +340,7 @@ def one_process_table() -> Generator[None]:
     it awaits.
 
     The block does not see processes that start later. So it may observe a process tree, but must
-    not kill one.
+    not kill one, because new children would be missed.
     """
     table = _process_table()
     token = _shared_table.set(table)
@@ -367,13 +368,12 @@ def _process_table() -> list[_Entry]:
 
 def _stat(pid: int) -> list[bytes]:
     """Return the fields of /proc/<pid>/stat that follow the process's name (see proc(5)), or [] if
-    it is gone."""
+    /proc does not list the process."""
     return proc_file(pid, "stat").rpartition(b")")[2].split()
 
 
 def proc_file(pid: int, name: str) -> bytes:
-    """Return the content of /proc/<pid>/<name>, or b"" if the process is gone or the file is not
-    readable."""
+    """Return the content of /proc/<pid>/<name>, or b"" if the file is missing or not readable."""
     try:
         return read_small(f"/proc/{pid}/{name}")
     except OSError:

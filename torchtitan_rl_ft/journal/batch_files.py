@@ -1,8 +1,8 @@
 """Stores each sealed batch as one file, in a folder beside the journal's database.
 
 A file is made durable before the database lists its batch, and is removed only after the database
-says that the batch is freed. A kill in between thus leaves only a surplus file, which the next
-process that opens the journal removes.
+says that the batch is no longer needed. A kill in between thus leaves only a surplus file, which
+the next process that opens the journal removes.
 """
 
 from __future__ import annotations
@@ -23,8 +23,8 @@ from torchtitan_rl_ft.storage.pause import patiently
 FOLDER_NAME = "batches"
 
 SYNC_BYTES = 32 << 20
-"""`write` calls fsync after this many bytes, because the database's own fsync calls could otherwise
-wait behind one large fsync of the whole file."""
+"""`write` calls fsync each time it has written this many bytes, because the database's own fsync
+calls could otherwise wait behind one large fsync of the whole file."""
 
 _REMEDY = "restore the file from a copy, or start a new run from a checkpoint"
 

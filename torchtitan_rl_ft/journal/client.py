@@ -111,7 +111,7 @@ class LedgerClient:
         return SealedBatch.from_bytes(data, ref.digest)
 
     def quorum_formed(self, key: str, replica_ids: list[int], deadline_s: float) -> bool:
-        """Ask whether a new quorum includes every group that is on its way to it.
+        """Ask whether a new quorum includes every group that the ledger expects to join it.
 
         If it does not, the caller must request another quorum from torchft; see `attendance.py`.
         """
@@ -146,8 +146,8 @@ class LedgerClient:
         return BeginAnswer(answer.decision, answer.reason, batch, answer.checkpoint, answer.outcome)
 
     def compare(self, request: m.CompareRequest) -> m.Ruling | None:
-        """Send this group's checksums after an update, and return whether it keeps or drops its
-        state.
+        """Send this group's checksums after an update, and return whether the group keeps or drops
+        its state.
 
         Returns None if the ledger still waits for other groups' checksums. The caller then asks
         again.
@@ -165,7 +165,7 @@ class LedgerClient:
         """Report that this group has computed a wrong result once, and return whether it has now
         made too many such errors.
 
-        `earlier` is the number of errors that the same guard has found before in this process and
+        `earlier` is the number of errors that the same check has found before in this process and
         step.
         """
         return self._post("erred", m.ErrorRequest(self.member, step, cause, earlier), m.Answer).yes
@@ -202,7 +202,7 @@ class LedgerClient:
 
     def object_to(self, batch_id: int, specimens: list[Specimen]) -> None:
         """Report that this group has refused a batch because the log-probs of the tokens in
-        `specimens` suggest a wrong engine."""
+        `specimens` suggest that an engine computes wrong results."""
         self._post("objection", m.ObjectionRequest(batch_id, specimens), dict)
 
     def scored(self, question_id: str, scores: Scores) -> None:
@@ -300,8 +300,9 @@ class LiveBeats:
         self._interval_s = interval_s
         self._current: tuple[Version, str] | None = None
         self.recalled = threading.Event()
-        """Is set when the ledger tells this group to abandon its attempt. Each attempt gets a new
-        event, so that a late answer to a heartbeat cannot end the next attempt."""
+        """The event that is set when the ledger tells this group to abandon its attempt, so that a
+        group that has just become ready can share the step. Each attempt gets a new event, so that
+        a late answer to a heartbeat cannot end the next attempt."""
 
         self._stop = threading.Event()
         self._thread = threading.Thread(target=self._run, name="ledger-live", daemon=True)

@@ -47,7 +47,8 @@ class Duties:
     ) -> None:
         self._journal = journal
         self._members = members
-        # This remembers which members have been granted which duties of the latest version.
+        # This remembers which members have been granted which duties of the latest version, so that
+        # `grant` can tell a member's first try from a retry.
         self._granted: set[tuple[str, DutyKey]] = set()
         self._lease_s = lease_s
         self._mono_s = mono_s
@@ -79,8 +80,8 @@ class Duties:
             self._last_save = version
         if holder != uuid:
             self._journal.grant_duty(*key, uuid)
-        # Other groups wait for a busy member. Only its first try at a duty makes it busy, so that
-        # a duty that keeps failing does not hold them up.
+        # No batch is handed out while a member is marked busy. Only a member's first try at a duty
+        # marks it, so that a duty that keeps failing does not hold up the other groups.
         if (uuid, key) not in self._granted:
             self._granted = {(u, k) for u, k in self._granted if k.version == version}
             self._granted.add((uuid, key))
@@ -155,7 +156,8 @@ class Duties:
         if version is not None and self._journal.on_chain(version):
             duty = self.view(SAVE, version)
         if duty is None or duty.done:
-            # Every poll calls this method, so forget a settled save instead of reading it again.
+            # Every poll calls this method, so forget a save that is done or superseded, instead of
+            # reading it from the journal again.
             self._last_save = None
             return None
         if duty.holder_alive or duty.holder == asker:
@@ -173,9 +175,9 @@ class Duties:
     def _key(self, kind: str, version: Version) -> DutyKey:
         """Return the key under which a duty is stored.
 
-        A version must be published again after a rewind, because serving has a later policy by
-        then. The key of a publish therefore includes the number of rewinds. A checkpoint stays
-        valid after a rewind, so the key of a save does not.
+        A version must be published again after a rewind, because serving holds the weights of a
+        later step by then. The key of a publish therefore includes the number of rewinds. A
+        checkpoint stays valid after a rewind, so the key of a save does not.
         """
         era = self._journal.rewinds if kind == PUBLISH else 0
         return DutyKey(kind, version, era)

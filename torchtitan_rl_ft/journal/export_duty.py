@@ -88,7 +88,8 @@ class ExportDuty:
         """Have a group that holds `version` carry out `order`, and wait for the result.
 
         The writer may take as long as it needs. `patience_s` limits only the time in which no group
-        has taken the order and none is at work. Ask for one export at a time.
+        has taken the order, and no group is busy with other work, such as a step or a save. Ask for
+        one export at a time.
         """
         request = _Request(order, version)
         self._request = request
@@ -117,8 +118,8 @@ class ExportDuty:
         """Give the open order to a member that asks for work, and return it. Return None if there
         is no order for this member.
 
-        The member must hold the requested weights. It gets no order while another group is at work,
-        because that group may be reading this member's state in a heal.
+        The member must hold the requested weights. It gets no order while another group is still
+        busy, because that group may be reading this member's state in a heal.
         """
         request = self._request
         if request is None:

@@ -34,7 +34,7 @@ class GroupPace:
     def step_begins(self, saving: Collection[str]) -> None:
         """Note the uuids of the groups that are writing a checkpoint in the background.
 
-        That slows them down, so this step does not count against them.
+        The save slows those groups down, so they are not reported as slow for this step.
         """
         self._saving = set(saving)
 
@@ -45,8 +45,8 @@ class GroupPace:
             self._history_id, self._reports = record.token, {}
         if member in self._reports or not all(key in metrics for key in (SECONDS, *WORK)):
             return
-        # The last unit of work is the step itself. It stands for the fixed time that a group needs
-        # whatever the size of its share.
+        # The final 1 counts the step itself as work. It stands for the fixed time that a group
+        # needs, however small its part of the batch is.
         self._reports[member] = Effort(metrics[SECONDS], (*(metrics[key] for key in WORK), 1))
         if len(self._reports) != record.participants:
             return

@@ -114,7 +114,7 @@ class Ledger:
         Args:
             journal: The run's open journal.
             events: Receives verdicts, warnings and stops.
-            metrics_path: The metrics file. The record of errors is in the same folder.
+            metrics_path: The metrics file. The groups' wrong results are recorded in its folder.
             why_incomplete: Returns why a checkpoint cannot be loaded, or None.
             find_checkpoints: Lists the checkpoint folders, also those that no trainer reported.
             keep_checkpoints: How many of the newest checkpoints to keep. 0 keeps all.
@@ -133,7 +133,7 @@ class Ledger:
             live_ttl_s: How long a group that sends no heartbeat counts as alive.
             join_timeout_s: How long a quorum waits for a group that has been given its batch.
             of_run: Returns run-wide values for each line of metrics.
-            evaluations: The evaluations for which lines of metrics wait.
+            evaluations: The job's evaluations. A step's line of metrics waits for its evaluation.
             mono_s: The clock of all time limits.
             gone: Returns whether a member's process has ended.
         """
@@ -185,9 +185,11 @@ class Ledger:
         self._last_commit: tuple[Version, float] | None = None
         self._on_published: Callable[[int, float], None] = lambda version, push_s: None
         self._last_publish_request: tuple[str, Version] | None = None
-        # `next` adds `progress.count()` to this counter. The offset makes that sum start at 0.
+        # This counts the calls of `note_progress`. `next` adds `progress.count()` to it, and the
+        # offset makes that sum start at 0.
         self._progress = -progress.count()
-        # This holds the progress count that `next` last reported to each member, by uuid.
+        # This holds the progress count that `next` last reported to each member, by uuid, so that a
+        # member is told only of new progress.
         self._told_progress: dict[str, int] = {}
         self._wakeup = asyncio.Event()
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -468,8 +470,8 @@ class Ledger:
             The answer, or None if the member must keep waiting.
         """
         held = Version(step, history_id)
-        # This must come first: the exit and most offers wait until no member is at work, and the
-        # caller would otherwise still count as working.
+        # This must come first: the job's exit and most offers of work wait until all members are
+        # idle, and the caller would otherwise still count as working.
         self._record_waiting(uuid, held)
         self.try_exit()
         if (stop := self._stop_for(uuid)) is not None:
@@ -491,7 +493,7 @@ class Ledger:
             self._notify()
         self._exits.ends_step(uuid)
         # A member that has just restored the newest commit must count as holding it. Otherwise
-        # `decide_next` would name that commit's batch, which a rollback may have freed.
+        # `decide_next` would name that commit's batch, which a rollback may have deleted.
         if held == self.journal.tip:
             self._members.advances(uuid, self.journal.tip)
         self._joiners.asks(uuid)
@@ -501,7 +503,7 @@ class Ledger:
     def _offer_before_batch(self, uuid: str, held: Version) -> Offer | None:
         """Assign the member a save, a scoring request or an export, if one is waiting.
 
-        These need the current weights, so they come before the next batch changes them.
+        That work needs the current weights, so it comes before the next batch changes the weights.
         """
         if self._assign_lost_save(uuid, held):
             return Offer((SAVE,))
@@ -515,7 +517,8 @@ class Ledger:
         self, view: LedgerView, uuid: str, held: Version, batch: BatchRef
     ) -> NextBatch | None:
         """Give the member the sealed batch, or return None if it must not ask for a quorum yet."""
-        # The member sits out this step if the groups that began it finish sooner without it.
+        # The member sits out this step if the groups that have begun the step would finish sooner
+        # without this member.
         if not self._late_shares.admits(uuid, batch.batch_id):
             self._attendance.leaves(uuid)
             return None
@@ -536,7 +539,7 @@ class Ledger:
         """Use the wait for a batch: send a new member to heal from an idle group, or offer the duty
         to publish the newest commit."""
         needs_state = step == 0 and view.tip.step not in (0, self._last_step)
-        # A group does not serve its state while it scores tokens or writes an export.
+        # No member can heal from a group while that group scores tokens or writes an export.
         donors_have_work = self.scoring.is_asking or self.exports.is_asking
         if needs_state and not donors_have_work:
             donor = self._joiners.choose_donor(uuid, view.tip)
@@ -628,7 +631,7 @@ class Ledger:
         """Return whether a quorum that torchft has just formed may be used.
 
         Each of its members asks with the same `key`. The answer is False if the quorum lacks a
-        group that is on its way, and the members then request another quorum.
+        group that the ledger expects to join, and the members then request another quorum.
         """
         if complete := self._attendance.is_complete(member.uuid, key, replica_ids):
             self._exits.begins_step(member.uuid)
@@ -675,7 +678,8 @@ class Ledger:
                 case Rewind(to_step):
                     self.journal.rewind(to_step, reason=answer.reason, member=member.uuid)
         if answer.decision is Decision.GO and self._outcome is not None:
-            # Adopting the lost commit has triggered an exit rule. Decide again, to answer STOP.
+            # Appending the commit whose report was lost has made an early exit of the job due.
+            # Decide again, to answer STOP.
             answer = protocol.decide_begin(self.view(), member.uuid, state, tail)
         if answer.batch is not None:
             batch_id = answer.batch.batch_id
@@ -762,7 +766,8 @@ class Ledger:
             self._exit_if_due()
         requeued = self._outcome is not None and self._outcome.kind == REQUEUE
         since_save_s = self._exits.elapsed_s() - self._last_save_s
-        # Other settings decide whether the last step is saved, so the time interval skips it.
+        # Other settings decide whether the last step is saved, so `save_interval_s` does not apply
+        # to it.
         save_due = since_save_s >= self._save_interval_s and state.step != self._last_step
         duties: tuple[str, ...] = ()
         if self._publishes and not requeued:
@@ -799,7 +804,8 @@ class Ledger:
     ) -> list[str]:
         """Record that a member has finished publishing or saving `state`.
 
-        After a save, this also frees the batches that the remaining checkpoints cover.
+        After a save, this also deletes the batches up to the oldest checkpoint that is kept for
+        recovery, because no rewind will train them again.
 
         Returns:
             The checkpoint folders that are no longer needed, which the caller may remove.
@@ -868,8 +874,8 @@ class Ledger:
         if self._outcome is not None:
             return "retry" if self._outcome.kind == REQUEUE else "stop"
         if head is None or head.batch_id != batch_id:
-            # Other groups have committed the batch. The caller's next `begin` finds that the
-            # caller is behind, and has it catch up.
+            # The batch is no longer the next one: it was dropped, or other groups have committed
+            # it. If the caller is now behind, its next `begin` has it catch up.
             return "retry"
         if member.uuid in self._refusal_answers:
             last_attempt, last_action = self._refusal_answers[member.uuid]

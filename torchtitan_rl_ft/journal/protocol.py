@@ -55,7 +55,7 @@ from torchtitan_rl_ft.version import Version
 PUBLISH, SAVE = "publish", "save"
 COPY = "copy"
 """The duty to write a version that another group publishes, for the engines on this group's own
-node. It has no lease, so no other group takes it over if this one dies."""
+node. No other group takes this duty over if its holder dies."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -229,8 +229,9 @@ def members_ahead(view: LedgerView, uuid: str, step: int) -> list[MemberView]:
     """Return the other live members that hold, or may hold, this history's weights of a step after
     `step`.
 
-    Two kinds of member may hold them: one that has not reported since the ledger started, and one
-    that is one step past the newest commit, whose report may still be in flight.
+    Two kinds of member count although their weights are uncertain: one that has not reported since
+    the ledger started, and one that is one step past the newest commit, whose report may still be
+    in flight.
     """
 
     def ahead(version: Version) -> bool:
@@ -317,8 +318,8 @@ def _fresh_and_alone(view: LedgerView) -> BeginAnswer:
 def _behind_and_alone(view: LedgerView, version: Version) -> BeginAnswer:
     """Answer a member that is behind, when no live member holds a later step.
 
-    The ledger rewinds to the member's step. If the batches after that step are freed, the member
-    must load a checkpoint instead.
+    The ledger rewinds to the member's step. If the batches after that step are deleted, they cannot
+    be trained again, and the member must load a checkpoint instead.
     """
     why = f"no live trainer holds a step after {version.step}"
     if version.step < view.freed_through:
@@ -329,7 +330,8 @@ def _behind_and_alone(view: LedgerView, version: Version) -> BeginAnswer:
 def _restore(view: LedgerView, why: str) -> BeginAnswer:
     """Tell a member to load the newest checkpoint, or else the initial weights.
 
-    The answer is STOP if there is no checkpoint, and the first batches are freed.
+    The answer is STOP if neither works: no checkpoint can be loaded, and the first batches are
+    deleted, so training cannot start over.
     """
     checkpoint, skipped = newest_complete(view)
     if checkpoint is not None:
@@ -422,8 +424,8 @@ def decide_next(view: LedgerView, step: int) -> BatchRef | None:
     although the head is not sealed, so that it proceeds to `begin`:
 
     * The trainer is past the newest commit. `begin` then adopts its lost report.
-    * All members with the newest weights have died. If they had not published them, no batch will
-      be sealed for that policy, so `begin` must rewind or restore.
+    * All members with the newest weights have died. If those weights were never published, no batch
+      will be sampled with them, so `begin` must rewind or restore.
     """
     if step > view.tip.step:
         return view.plan.get(step + 1) or view.head
@@ -540,7 +542,8 @@ def decide_refused(
     """Decide what follows when the member `uuid` did not commit `batch_id`.
 
     Only numeric causes, such as a NaN, count towards `limit`. The count restarts when the live
-    members change, so that a group that keeps joining and failing cannot end the healthy groups.
+    members change, so that a group that keeps joining and failing cannot make the healthy groups
+    reach the limit.
 
     Returns:
         The new counts, the action ("retry", or `at_limit` once the limit is reached), and the

@@ -4,7 +4,7 @@ state.
 All groups apply the same update to the same weights, so their checksums must be equal. A group
 reports its commit, publishes and saves only after this comparison. If the groups differ:
 
-* With a majority, the other groups drop their state and heal. If those groups' gradients may have
+* If a majority agrees, the groups outside it drop their state and heal. If their gradients may have
   come from wrong weights, all groups drop their state.
 * Without a majority, all groups drop their state, which opens a *dispute*. To `protocol.py` that is
   the loss of all trainers, so they load the newest checkpoint, and the ledger rewinds. When they
@@ -102,23 +102,27 @@ class Replicas:
         self._errors = errors
         self._on_drop = on_drop
         self._rounds: dict[tuple[Version, bool], _Round] = {}
-        # This holds the version of each member that is not in an attempt, by uuid.
+        # This holds the version of each member that is not in an attempt, by uuid. A comparison of
+        # another version does not wait for such a member.
         self._idle_with: dict[str, Version] = {}
         # A member that must drop its state is listed here until it asks for a batch again.
         self._dropped: dict[str, Ruling] = {}
-        # This holds the step of each group's last error, by replica id.
+        # This holds the step of each group's last error, by replica id, to notice errors in
+        # consecutive steps.
         self._last_error_step: dict[int, int] = {}
         self._dispute: _Dispute | None = None
         self._careful_until = 0
         # This is set once unlike hardware explains a difference, which ends all comparisons between
         # groups.
         self._rounding_differs = False
-        # A rehearsal computes an update a second time, to check it. It fails in healthy groups too
-        # if the optimizer couples its parameters, and is then ignored.
+        # A rehearsal computes an update a second time, to check it. If the optimizer's update of
+        # one parameter depends on others, rehearsals fail in healthy groups too. This flag is then
+        # cleared, so that a failed rehearsal alone blames no group.
         self._trusts_rehearsals = True
 
     def attaches(self, uuid: str) -> None:
-        """Record a member that has no state yet, and forget the members that are gone."""
+        """Record a member that has no state yet, and forget those that the ledger no longer
+        lists."""
         for by_uuid in (self._idle_with, self._dropped):
             for gone in [u for u in by_uuid if u not in self._members]:
                 del by_uuid[gone]
@@ -148,8 +152,9 @@ class Replicas:
         if member.uuid in self._dropped:
             return self._dropped[member.uuid]
         if report.inherited:
-            # The state arrived corrupt in a heal, so this group is not blamed. If the donor is at
-            # fault, and not the transfer, the donor's own check will report it.
+            # The state arrived corrupt in a heal, so this group is not blamed. If the group that
+            # sent the state is at fault, and not the transfer, that group's own check will report
+            # it.
             ev.emit(self._events, ev.Warn, cause=f"{_name(member)}: {cause}", step=report.step)
             return self._drop(member, cause)
         return self._blame(member, _Finding(report.step, report.tensor, cause, report.rank))
@@ -178,8 +183,8 @@ class Replicas:
         return round_.rulings[uuid]
 
     def close_dispute(self) -> None:
-        """End the open dispute, if there is one, and report that it is not known which group was
-        wrong."""
+        """End the open dispute (a difference between groups without a majority), if there is one,
+        and report that it is not known which group was wrong."""
         if (dispute := self._dispute) is not None:
             finding = _Finding.of(dispute.reports, "it is not known which was wrong")
             self._emit(ev.Verdict.UNDECIDED, [r.member for r in dispute.reports], finding)
@@ -200,8 +205,9 @@ class Replicas:
         """Compare the groups' checksums, and return each group's ruling, by uuid."""
         step = reports[0].step
         tensors = differing(r.checksums for r in reports)
-        # In this case, every group computed the update twice and got two results. If several groups
-        # still agree with each other, their rehearsals are wrong, not their updates.
+        # Handle the case that every group computed the update twice, and got two different results.
+        # If several groups' checksums still agree, their second computations (the rehearsals) are
+        # wrong, not their updates. A single group is blamed.
         if not tensors and all(r.rehearsed and r.doubted for r in reports):
             if len(reports) > 1:
                 self._trusts_rehearsals = False
@@ -274,7 +280,7 @@ class Replicas:
         """Open a dispute, and have all groups drop their state, so that they go back to the last
         checkpoint.
 
-        If too many rewinds have named no group, all groups must also exit.
+        If too many rewinds have failed to show which group is wrong, all groups must also exit.
         """
         step = reports[0].step
         cause = _describe(reports)
@@ -295,8 +301,8 @@ class Replicas:
         return {r.member.uuid: self._drop(r.member, cause, leave=hopeless) for r in reports}
 
     def _settle_dispute(self, reports: Sequence[CompareRequest]) -> dict[str, Ruling]:
-        """Name the groups that were wrong in the open dispute, once its step has been trained
-        again.
+        """Report which groups were wrong in an earlier difference without a majority (the open
+        dispute), once its step has been trained again.
 
         The new checksums count only if several groups agree on them, or one group has computed the
         update twice. If they equal one side's earlier checksums, the other side was wrong. Returns
@@ -329,8 +335,9 @@ class Replicas:
     def _blame(self, member: Member, finding: _Finding) -> Ruling:
         """Report that the member's state is corrupt, and have the member drop it.
 
-        The fault is persistent, and the member must leave, if the group also erred within one step
-        of this one, errs during a dispute, or has made too many errors in all.
+        The fault is persistent, and the member must leave, if the group's previous error was at
+        most one step away, or if the group errs during a dispute or has made too many errors in
+        all.
         """
         last_step = self._last_error_step.get(member.replica_id)
         erred_just_before = last_step is not None and abs(finding.step - last_step) <= 1
