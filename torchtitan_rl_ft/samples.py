@@ -153,8 +153,8 @@ class Sample(Struct):
     min_version: int = 0
     max_version: int = 0
     legs: list[LegTrace] = []
-    """The timing of each engine that worked on the sample. It is filled in only if the request set
-    `trace`."""
+    """The timing of each engine that worked on the sample, one entry per engine request. It is
+    filled in only if the request set `trace`."""
 
     omitted: Count = 0
     """The number of leading tokens that a packed response leaves out, because the caller has them
@@ -264,7 +264,7 @@ class GenerateRequest(Struct, frozen=True, omit_defaults=True):
     """The sampling seed of each of the `n` samples."""
 
     timeout_s: float = 0.0
-    """Serving fails the request if neither it nor the requests that it waits behind make progress
+    """Serving fails the request if neither this request nor those queued ahead of it make progress
     for this long. The caller must set a positive value."""
 
     group: str = POLICY

@@ -41,13 +41,13 @@ class Evaluated(NamedTuple):
     eval_set: str
     first_sample: int
     """The number of this group's first sample among all samples of its prompt. An evaluation splits
-    a prompt's samples over several groups, and their seeds must differ."""
+    a prompt's samples over several groups, and this offset gives each sample its own seed."""
 
 
 class Replies:
-    """Generates the replies for one run of a prompt group.
+    """Generates the model's replies for one prompt group, during one `GroupRollout.run`.
 
-    `GroupRollout.run` creates it, and documents the constructor's arguments.
+    That method creates this object, and documents the constructor's arguments.
     """
 
     def __init__(
@@ -67,15 +67,15 @@ class Replies:
         self._evaluated = evaluated
         # Give requests a new id after each rewind. Serving merges equal requests, and may still be
         # running one that was cancelled by the rewind. That request may have tokens from the older
-        # weights that the rewind installed, so it must not be merged with ours.
-        # The count is read only once, so that a request sent between a rewind and this group's
+        # weights that the rewind installed, so it must not be merged with a new request. The count
+        # of rewinds is read only once, so that a request sent between a rewind and this group's
         # cancellation still has the old id.
         rewinds = context.journal.rewinds
         self._id_suffix = f"-rewind{rewinds}" if rewinds else ""
         self.retries = 0
         self.asked_s = clock.real()
-        """The time at which the latest request for a first reply was sent, for the group's
-        trace."""
+        """When the latest request for the first turn of episodes was sent. It goes into the group's
+        timing trace."""
 
     async def generate(self, episodes: Sequence[Episode]) -> list[Sample]:
         """Generate the next reply for each of `episodes`, which must all have the same tokens.
@@ -111,8 +111,8 @@ class Replies:
                 partial.complete(samples)
                 context.ledger.note_progress()
                 context.starvation.available()
-                # Only requests with an environment have an affinity. Their turns may be too short
-                # to stream a chunk, so each finished reply counts as progress.
+                # `affinity` is set only for episodes with an environment. Their turns may be too
+                # short to stream a chunk, so each finished reply counts as progress.
                 if template.affinity:
                     context.starvation.working()
                     for episode, sample in zip(episodes, samples, strict=True):
@@ -127,8 +127,8 @@ class Replies:
                 self.retries += 1
             except GenerationFailed as e:
                 context.starvation.available()
-                # If the attempt added no token, the stored tokens may be what makes it fail.
-                # Discard them, so that the next attempt starts from the prompt.
+                # If the attempt added no token, the tokens kept from earlier attempts may have
+                # caused the failure. Discard them, so that the next attempt starts from the prompt.
                 if not partial.grew:
                     partial.clear()
                 failures += 1

@@ -28,8 +28,8 @@ EARLY_STEPS = 5
 REST_BYTES = 2**15
 REST_S = 0.004
 
-# The size limit is divided equally among the run's steps, but into no fewer and no more shares than
-# these two bounds.
+# Each step's file gets an equal share of the size limit. The number of shares is the run's number
+# of steps, clamped to these two bounds.
 FEWEST_SHARES = 16
 MOST_SHARES = 128
 
@@ -57,7 +57,7 @@ class ResponseFiles:
         self._dropped_bytes = dropped.stat().st_size if dropped.exists() else 0
 
     def write_step(self, step: int, responses: Iterable[KeptResponse]) -> None:
-        """Write the file of `step`, with as many of `responses` as fit into a step's share.
+        """Write the file of `step`, with as many of `responses` as fit into its size limit.
 
         The files of all later steps are deleted, because a rewind has undone those steps.
         `metrics.jsonl` follows the same rule.
@@ -72,7 +72,7 @@ class ResponseFiles:
         self._thin_out()
 
     def write_dropped(self, responses: Iterable[KeptResponse]) -> None:
-        """Replace the file that has the responses of dropped groups."""
+        """Replace the file that has the responses of prompt groups that a filter has dropped."""
         path = dropped_file(self._folder)
         self._dropped_bytes = self._write(path, responses, self._step_bytes / 4)
         self._thin_out()

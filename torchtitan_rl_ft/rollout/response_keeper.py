@@ -43,17 +43,18 @@ from torchtitan_rl_ft.rollout.sealing import group_arrays
 logger = logging.getLogger(__name__)
 
 FINISH_S = 30.0
-"""How long a job that has ended for good waits for the thread to write the remaining steps."""
+"""How long a job that will not be resumed waits for the background thread to write the responses of
+the remaining steps."""
 
 INTERRUPT_S = 2.0
-"""How long an interrupted job waits for the thread. The wait is short, because the thread can catch
-up when the job resumes."""
+"""How long an interrupted job waits for the background thread. The wait is short, because the
+thread can catch up when the job resumes."""
 
 DIGEST_CHARS = 16
 """How many characters of a batch's digest are stored with each response, to identify its batch."""
 
 DROPPED_GROUPS = 4
-"""The most dropped groups of one step whose responses are kept."""
+"""Responses are kept for at most this many of the prompt groups that a filter drops in one step."""
 
 SAMPLES_OF_DROPPED = 4
 """The most responses that are kept of one dropped group."""
@@ -79,7 +80,7 @@ class ResponseKeeper:
         self._tip = 0
         self._dropped_step = 0
         self._dropped_groups = 0
-        # Only the thread changes the attributes from here on.
+        # Only the writing thread changes the attributes from here on.
         self._written: int | None = None
         self._dropped: list[KeptResponse] = []
         self._once = Once()
@@ -130,7 +131,7 @@ class ResponseKeeper:
     def _run(self) -> None:
         """Run the queued work until None arrives.
 
-        This is the body of the thread; an error only causes a warning.
+        This is the body of the writing thread. An error causes a warning, and the thread continues.
         """
         for work in iter(self._work.get, None):
             try:
@@ -150,8 +151,9 @@ class ResponseKeeper:
         return ResponseFiles(self._context.run, self._limit_mb, self._total_steps)
 
     def _catch_up(self, tip: int) -> None:
-        """Write the missing or outdated files of all steps up to `tip`, the last committed."""
-        # After a start, continue from the newest file that still matches the journal.
+        """Write the missing or outdated files of all steps up to `tip`, the last committed step."""
+        # On the first call in this process, continue from the newest file that still matches the
+        # journal.
         if self._written is None:
             steps = reversed(kept_steps(self._context.run))
             self._written = next((n for n in steps if n <= tip and self._is_current(n)), 0)
@@ -211,8 +213,8 @@ class ResponseKeeper:
     def _write_dropped(
         self, step: int, group_id: int, prompt: Prompt, scored: ScoredGroup, reason: str
     ) -> None:
-        """Add a few responses of a dropped group to the file of dropped responses, and remove those
-        of other steps from it."""
+        """Add a few responses of a dropped group to the file of dropped responses, and remove the
+        responses of other steps from that file."""
         arrays = group_arrays(scored.prompts, scored.samples, scored.rewards, scored.episode_of)
         # `BatchText` expects the arrays of a batch, which have a reward and a group id for each
         # row.

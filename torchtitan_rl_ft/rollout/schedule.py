@@ -118,7 +118,7 @@ def wanted(rules: Rules, policy_step: int, planned_steps: int) -> int:
     places = 0
     for step in range(planned_steps, last_step + 1):
         places += rules.groups_per_step
-        # A later batch reserves some of its places for groups from its own, newer policy.
+        # A later batch reserves some of its room for groups from its own, newer policy.
         if step > policy_step:
             places -= rules.fresh_needed
     return places
@@ -194,7 +194,7 @@ class State:
     """The number of steps that the trainers have committed."""
 
     planned: int
-    """The number of sealed batches, including the committed ones."""
+    """The number of sealed batches, including those whose steps are committed."""
 
     policy_step: int | None
     """The training step of the policy that the engines serve, or None if they serve none yet."""
@@ -219,8 +219,8 @@ class State:
     dumps_full: bool = False
     dumps_idle: bool = True
     stopping: bool = False
-    """Whether the job is exiting or draining. No group starts then, but running groups can still
-    finish and be accepted."""
+    """Whether the job is exiting, or rollout is draining before a planned stop. No group starts
+    then, but running groups can still finish and be accepted."""
 
 
 @dataclass(kw_only=True)
@@ -278,7 +278,7 @@ def decide(state: State) -> Plan:
     plan = Plan()
     placed = _placed(state)
     # After a rewind the engines go back to older weights. Suspend the groups that started with
-    # newer weights, so that the older ones do not continue their samples.
+    # newer weights, so that the older weights do not continue those groups' samples.
     plan.suspend = [g for g, step in state.running.items() if step > policy_step]
     plan.start_over = {g: step for g, step in state.suspended.items() if g not in placed}
     complete_groups = {**state.accepted, **state.finished}
@@ -315,11 +315,12 @@ def decide(state: State) -> Plan:
     exhausted = state.out_of_prompts and not (unstarted or unfinished or state.finished)
     waiting = [Waiting(*group) for group in placed.items()]
     # Once the data has ended, no group from a newer policy will come, so the last batches must not
-    # wait for a share of fresh groups.
+    # wait for groups from the policy that trains on them.
     batch_rules = replace(rules, start_fraction=0) if exhausted else rules
     batch = choose(batch_rules, waiting, planned).seal
-    # After a rewind, a group that starts now can be older than the chosen ones. Older groups go
-    # first, so the batch is not sealed until the new group has been considered.
+    # After a rewind, a group that starts now can have older weights than the groups chosen for the
+    # batch. Older groups go first, so the batch is not sealed until the new group has been
+    # considered.
     displaced = plan.start and any(placed[g] > policy_step for g in batch)
     complete = state.accepted.keys() >= set(batch) and not displaced
     if complete and not (state.evaluation_due or state.dumps_full):
@@ -348,8 +349,9 @@ def _after_last_batch(state: State) -> Plan:
 def _placed(state: State) -> Groups:
     """Return the groups for which a future batch has room before they become too old.
 
-    If there is not room for all, accepted groups get it first. Finished groups get it last, because
-    their tokens may turn out to be older than the policy step for which their room was reserved.
+    If there is not room for all, accepted groups (those stored in the journal) get it first.
+    Finished groups get it last, because their tokens may turn out to be older than the policy step
+    for which their room was reserved.
     """
     kinds = state.accepted, state.running, state.suspended, state.finished
     groups = {g: kind[g] for kind in kinds for g in sorted(kind)}

@@ -59,7 +59,8 @@ GROUP_ARRAYS: dict[str, Any] = {
     "logprobs": np.float32,
     # [T] This is the policy version that sampled each token. Prompts and observations have -1.
     "versions": np.int32,
-    # [T] These are the teacher's log-probs (see teacher.py). They are absent without a teacher.
+    # [T] These are the teacher model's log-probs, for distillation (see teacher.py). They are
+    # absent without a teacher.
     TEACHER_LOGPROBS: np.float32,
     # [S] An unscored sample has NaN as its reward.
     "rewards": np.float32,
@@ -148,7 +149,8 @@ class AcceptedGroup:
     def versions(self) -> set[int]:
         """All policy versions that sampled one of the group's tokens."""
         versions = self.arrays["versions"]
-        # Versions come in long runs, so look only at the tokens where the version changes.
+        # Neighbouring tokens mostly have the same version, so look only at the tokens where the
+        # version changes.
         changes = versions[versions != np.roll(versions, 1)]
         return {self.min_version, *np.unique(changes).tolist()} - {NOT_SAMPLED}
 

@@ -185,7 +185,8 @@ class ServingClient:
         return await self._call(request, request.timeout_s + GRACE_S)
 
     async def retire_wrong(self, sources: list[str]) -> None:
-        """Have serving stop the engines named in `sources`, and forget its cached samples."""
+        """Have serving stop the wrong engines named in `sources`, and clear serving's cache of
+        finished samples, which may come from them."""
         await self._call(RetireWrong(sources), GRACE_S)
 
     async def free_memory(self, timeout_s: float, wait_s: float) -> None:
@@ -208,7 +209,7 @@ class ServingClient:
         return (await self._call(request, request.deadline_s + GRACE_S)).version
 
     async def _call(self, request: Request[Answer], timeout_s: float) -> Answer:
-        """Send a typed request to its route, and decode the answer as the type that it names."""
+        """Send a typed request to its route, and decode the answer as the type `request.answer`."""
         answer = await self._request(request.route, request, timeout_s)
         return msgspec.convert(answer, request.answer)
 
@@ -232,8 +233,9 @@ class ServingClient:
             async with contextlib.AsyncExitStack() as stack:
                 held_tokens = count_tokens(getattr(body, "held", None))
                 is_large = held_tokens > MANY_HELD_TOKENS
-                # A large request holds the semaphore only until serving's response headers arrive,
-                # which serving sends as soon as it has read the body.
+                # A request with many tokens of unfinished samples holds the semaphore only until
+                # serving's response headers arrive, which serving sends as soon as it has read the
+                # body.
                 async with self._large_bodies if is_large else contextlib.nullcontext():
                     await turn(held_tokens)
                     await stack.enter_async_context(limit)
@@ -318,7 +320,8 @@ def checked_samples(answer: object, n: int) -> list[Sample]:
 def _frozen_sample(fields: dict[str, Any]) -> Sample:
     """Decode a sample from a frozen model, such as a judge or a teacher.
 
-    Serving sends null as the versions of such a sample. Each token gets FROZEN_VERSION instead.
+    Serving sends null as the policy versions of such a sample. Each token gets FROZEN_VERSION
+    instead.
     """
     ids = msgspec.convert(fields["output_ids"], list[int] | bytes)
     tokens = len(ids) // Column("i").itemsize if isinstance(ids, bytes) else len(ids)
@@ -338,7 +341,8 @@ def sample_seed(run_seed: int, epoch: int, index: int, sample: int) -> int:
 
 
 def row_label(prompts: Sequence[Sequence[int]]) -> int:
-    """Return a number that tells an episode's newest row of tokens from its earlier rows.
+    """Return a number that tells an episode's newest row of tokens from its earlier rows, so that
+    `row_seed` can give each row its own seed.
 
     `prompts` has the prompt of each row so far, with the newest last. The first row gets 0. A later
     row's label depends on its prompt and on how often that prompt has occurred. It does not depend

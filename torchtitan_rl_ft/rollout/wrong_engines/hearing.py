@@ -26,8 +26,8 @@ from torchtitan_rl_ft.rpc.serving import Examine
 from torchtitan_rl_ft.version import Version
 
 MAX_SAMPLES = 32
-"""The most continuations in one round, over all engines together. It is small because every trainer
-group has to score all of them."""
+"""The most continuations that one round of the test asks for, over all engines together. It is
+small because every trainer group has to score all of them."""
 
 ANSWER_TIMEOUT_S = 120.0
 RETRY_S = 1.0
@@ -35,22 +35,23 @@ RETRY_S = 1.0
 
 @dataclass(frozen=True)
 class Finding:
-    """The result of a hearing. Engines are named by their source, which identifies
-    one incarnation."""
+    """The result of testing the engines for wrong log-probs. Each engine is named by its *source*,
+    a string that identifies one incarnation of it."""
 
     wrong: dict[str, float] = field(default_factory=dict)
-    """The sources that fail the test while a peer passes it, each with its mean gap in the test."""
+    """The engines that fail the test while a peer passes it, each with its mean log-prob gap in the
+    test."""
 
     erred: dict[str, float] = field(default_factory=dict)
-    """The sources whose accused samples are wrong beyond doubt, even if they pass the test now.
-    Each has the mean gap of those samples' first tokens."""
+    """The engines whose earlier, suspicious samples are wrong beyond doubt, even if the engine
+    passes the test now. Each has the mean log-prob gap of those samples' first tokens."""
 
     doubtful: bool = False
-    """Whether some samples have an unusually large gap. That alone blames no engine, because it
-    also happens to healthy ones."""
+    """Whether some samples have an unusually large log-prob gap. They may then be generated again,
+    but no engine is blamed for that alone, because it also happens to healthy engines."""
 
     peer_gap: float = 0.0
-    """The mean gap of the engines that pass the test."""
+    """The mean log-prob gap of the engines that pass the test, as a baseline for the others."""
 
     agrees: bool = False
     """Whether at least one engine's mean gap in the test is within the tolerance of at least one
@@ -58,11 +59,11 @@ class Finding:
 
 
 def suspicious(specimens: Sequence[Specimen], scores: Scores, excused: float) -> list[int]:
-    """Return the indices of the specimens whose mean gap calls for a hearing, with the largest gap
-    first.
+    """Return the indices of the specimens (scored token sequences) whose mean log-prob gap calls
+    for a test of the engines, with the largest gap first.
 
     A gap must exceed both the trainer's tolerance and `excused`, a level that recent false alarms
-    have set. Specimens from older weights have a higher minimum.
+    have set. For specimens from older weights, it must also exceed `STALE_GAP`.
     """
     means = {i: fmean(gaps) for i, gaps in enumerate(scores.gaps) if gaps}
     limit = max(scores.limit, excused)
@@ -125,8 +126,8 @@ def _finding(accused: Sequence[Specimen], continued: Sequence[Specimen], scores:
 
     earlier = list(zip(accused, scores.gaps, strict=False))
     fresh = [(specimen, gaps) for specimen, gaps in earlier if specimen.fresh]
-    # Judge the accused samples by the median gap of their first tokens. A healthy engine can have
-    # outliers, or a gap that grows along an answer, and neither moves that median.
+    # Judge the samples that raised the suspicion by the median gap of their first tokens. A healthy
+    # engine can have outliers, or a gap that grows along an answer, and neither moves that median.
     first_tokens = [(specimen, gaps[: thresholds.TEST_TOKENS]) for specimen, gaps in fresh]
     erred = {}
     for source, gaps in _by_source(first_tokens).items():
@@ -137,13 +138,14 @@ def _finding(accused: Sequence[Specimen], continued: Sequence[Specimen], scores:
     fresh_stand_out = any(fmean(gaps) > bar(gaps) for gaps in _by_source(fresh).values())
     doubtful = bool(wrong or erred) or fresh_stand_out
     for source, gaps in _by_source(earlier).items():
-        # An engine that has ended cannot take the test, so nothing shows that the age of its
-        # samples explains a gross gap.
+        # An engine that has ended cannot take the test, so nothing shows that a very large gap is
+        # only due to the age of its samples. Treat such samples as doubtful.
         has_ended = source not in tested and source != UNKNOWN
         if has_ended and fmean(gaps) > max(thresholds.GROSS_GAP, bar(gaps)):
             doubtful = True
 
-    # Blaming an engine's samples takes a peer that has passed and whose own samples are not blamed.
+    # An engine's samples are blamed only if some other engine has passed the test, and has no
+    # blamed samples itself.
     if passed <= erred.keys():
         erred = {}
     return Finding(wrong, erred, doubtful, peer_gap, agrees)
@@ -156,8 +158,8 @@ def _trimmed(gaps: list[float]) -> float:
 
 
 def _by_source(scored: Iterable[tuple[Specimen, list[float]]]) -> dict[str, list[float]]:
-    """Pool the per-token gaps of each source. Identical samples have the same rounding errors, so
-    they count only once."""
+    """Pool the per-token log-prob gaps of each engine, by its source name. Identical samples have
+    the same rounding errors, so they count only once."""
     found: dict[str, dict[tuple[int, ...], list[float]]] = {}
     for specimen, gaps in scored:
         if gaps:

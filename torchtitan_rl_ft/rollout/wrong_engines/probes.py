@@ -19,18 +19,20 @@ from torchtitan_rl_ft.rollout.wrong_engines.origins import GroupOrigin, spans_of
 from torchtitan_rl_ft.samples import logprob_temperature
 
 TIME_SHARE, FIRST_ALLOWANCE_S = 0.002, 0.25
-"""The time budget for probes is `TIME_SHARE` of the elapsed time, plus `FIRST_ALLOWANCE_S`.
-Optional specimens are added only while that budget lasts."""
+"""The time budget for probes, in which a trainer scores samples to check the engines, is
+`TIME_SHARE` of the elapsed time, plus `FIRST_ALLOWANCE_S`. Samples beyond those needed to cover
+every engine are added only while it lasts."""
 
 MAX_OPTIONAL = 16
-"""The most optional specimens that are checked for one batch."""
+"""The most samples that are checked for one batch beyond those needed to cover every engine."""
 
 WORST_ANSWERS = 2
 """How many of each engine's lowest-rewarded answers are checked after an evaluation."""
 
 
 class BatchProbes:
-    """Chooses the specimens to check before each training step, within a time budget.
+    """Chooses the specimens (token sequences with an engine's log-probs) that a trainer checks
+    before each training step, within a time budget.
 
     With `optional=False`, it chooses only the specimens that are needed to cover every engine.
     """
@@ -40,16 +42,17 @@ class BatchProbes:
         self._began_s = mono_s()
         self._spent_s = 0.0
         self._each_s = FIRST_ALLOWANCE_S
-        """The time that one specimen took in the last probe."""
+        """The time per checked sample in the last probe, to estimate how many fit the budget."""
         self._lowest, self._highest = math.inf, -math.inf
-        """The lowest and the highest reward seen so far."""
+        """The lowest and the highest reward seen so far, by which `_solved` judges a group."""
 
     def choose(self, groups: Sequence[GroupOrigin]) -> list[Specimen]:
         """Return the specimens to check from these prompt groups.
 
         Each source (an incarnation of an engine) that the training pass will not see gets one
         specimen, unless all its answers have the best reward so far. More specimens follow as far
-        as the time budget allows. Unsolved groups come first, and among them the newest.
+        as the time budget allows. Groups with an answer below the best reward come first, and among
+        them the newest.
         """
         rewards = [reward for group in groups for reward in group.rewards]
         self._lowest = min([self._lowest, *rewards])
@@ -85,10 +88,9 @@ class BatchProbes:
 
 
 class EvaluationProbes:
-    """Collects specimens during an evaluation: each source's lowest-rewarded answers, and its last
-    answer.
+    """Collects each engine's lowest-rewarded answers in an evaluation, and its last answer.
 
-    They are checked before the evaluation's result is recorded.
+    A trainer checks their log-probs before the evaluation's result is recorded.
     """
 
     def __init__(self) -> None:
@@ -96,7 +98,8 @@ class EvaluationProbes:
         self._last: dict[str, Specimen] = {}
 
     def add(self, episode: Episode, sampling: Sampling) -> None:
-        """Consider a finished episode. One without a reward ranks as the worst."""
+        """Record a finished episode as the last answer of each engine that worked on it, and
+        perhaps as one of its worst. An episode without a reward ranks lowest."""
         temperature = logprob_temperature(sampling.temperature, sampling.top_k)
         # With top_k = 1, SGLang applies the temperature to the log-probs only if the batch also has
         # requests that are not greedy. A trainer cannot reproduce such log-probs, so skip them.
@@ -117,7 +120,7 @@ class EvaluationProbes:
             self._worst[source] = ranked[:WORST_ANSWERS]
 
     def specimens(self) -> list[Specimen]:
-        """Return the specimens to check: the worst answers, and each source's last one unless it is
-        among them."""
+        """Return the specimens to check: each engine's worst answers, and its last answer unless
+        that is among them."""
         worst = [specimen for ranked in self._worst.values() for _, specimen in ranked]
         return [*worst, *(last for last in self._last.values() if last not in worst)]
