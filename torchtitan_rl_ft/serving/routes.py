@@ -126,8 +126,8 @@ class Routes:
         return web.json_response(msgspec.to_builtins(uploads))
 
     async def copy(self, request: web.Request) -> web.Response:
-        """Record that a group which is not the publisher has written a version into its own node's
-        weight server (see `CopyRequest`)."""
+        """Record that a replica group which is not the publisher has written a version into its own
+        node's weight server (see `CopyRequest`)."""
         body = await read_large_body(request, CopyRequest, self._parsers)
         servers = self._service.weight_servers
         assert servers is not None
@@ -142,7 +142,8 @@ class Routes:
         return web.json_response({})
 
     async def publish(self, request: web.Request) -> web.Response:
-        """Number a trainer's weights, and have engines install them (see `PublishRequest`)."""
+        """Give a trainer's weights a version number, and have engines install them (see
+        `PublishRequest`)."""
         body = await read_large_body(request, PublishRequest, self._parsers)
         self._check_publisher(body.attempt)
         async with with_manifest(body, self._directory) as complete:
@@ -196,7 +197,7 @@ class Routes:
         return web.json_response(msgspec.to_builtins(location))
 
     async def holders(self, request: web.Request) -> web.Response:
-        """List the wanted versions, and what each weight server holds and sends."""
+        """List the versions that engines need, and what each weight server holds and sends."""
         assert self._directory is not None
         return web.json_response(self._directory.to_json())
 
@@ -206,7 +207,8 @@ class Routes:
         return web.json_response({**self._service.status(), **owned})
 
     async def check(self, request: web.Request) -> web.Response:
-        """Probe all serving engines now, and retire those that fail."""
+        """Probe the serving engines now, except those that have just sent a token, and retire those
+        that fail."""
         body = await read_body(request, TimedRequest)
         return web.json_response(await self._service.check(body.timeout_s, body.recent_s))
 

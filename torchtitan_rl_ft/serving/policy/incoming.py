@@ -29,7 +29,8 @@ class PublishRefused(RouteRefusal):
 
 
 class PublishLate(RouteRefusal):
-    """Serving could not number the weights in time. The sender should publish them again."""
+    """Serving could not give the weights a version number in time. The sender should publish them
+    again."""
 
     status = 503
 
@@ -53,8 +54,8 @@ class Incoming(Protocol):
         ...
 
     async def verify(self, layouts: Sequence[EngineLayout]) -> list[Proof]:
-        """Check all weights against the manifest, and return the proof that the engines of each of
-        the `layouts` must pass."""
+        """Check all weights against the manifest, and return a proof (a check of parameter
+        checksums) for the engines of each of the `layouts`."""
         ...
 
     @property
@@ -64,7 +65,8 @@ class Incoming(Protocol):
 
 
 async def prove_folder(path: Path, layouts: Sequence[EngineLayout]) -> tuple[Manifest, list[Proof]]:
-    """Verify all weights in the folder `path`, and return its manifest and a proof per layout.
+    """Verify all weights in the folder `path`, and return its manifest and, for each engine layout,
+    a proof (the check of parameter checksums that engines must pass).
 
     Equal layouts get the same proof object. Raises WeightsInvalid or OSError.
     """
@@ -85,7 +87,7 @@ class IncomingFolder:
             return self._same(await read_in_thread(read_manifest, self.folder))
 
     async def accept(self) -> None:
-        """Do nothing, because a folder with a manifest no longer depends on its sender."""
+        """Do nothing, because a folder with a manifest is complete, and outlives its sender."""
 
     async def verify(self, layouts: Sequence[EngineLayout]) -> list[Proof]:
         with self._refusing():

@@ -63,18 +63,22 @@ class PublishedVersions:
         self._moving = asyncio.Lock()
         self._tasks: set[asyncio.Task[NumberedVersion]] = set()
         self._image: Image | None = None
-        """The tensor layout of the last version that became the engines' target."""
+        """The tensor layout of the last version that engines had to serve. Later versions must have
+        the same tensor names and shapes."""
 
         self._verified_senders: set[str | None] = set()
-        """The id of the job whose publish became the target last. The set is empty before the first
+        """The id of the job that published the version that engines must serve. Only that job's
+        publishes may be answered before they are verified. The set is empty before the first
         publish and after a failed verification. It is a set because None is a valid id."""
 
         self._restoring: NumberedVersion | None = None
-        """An earlier serving process's newest version, until the engines have a target."""
+        """The newest version of an earlier serving process, while it is being restored. It is reset
+        once the engines have a version to serve."""
 
         self._lost: int | None = None
-        """The number of the version that could not be restored or verified, if there is one. The
-        next publish resets it."""
+        """The number of the version that could not be restored from shared memory, or that failed
+        its verification after it got that number. While it is set, serving asks the trainer to
+        publish again. The next publish resets it."""
 
     @property
     def current(self) -> NumberedVersion | None:
@@ -111,7 +115,8 @@ class PublishedVersions:
         return found
 
     def _in_use(self) -> list[str]:
-        """Return the manifest digests of the current version and of those being loaded."""
+        """Return the manifest digests of the current version and of those that engines are loading,
+        which the weight servers must keep."""
         versions = [self.current, *(self._store.of(e.loading) for e in self._pool.engines)]
         return [numbered.manifest_digest for numbered in versions if numbered is not None]
 
@@ -128,7 +133,7 @@ class PublishedVersions:
             await self.restore()
 
     async def restore(self) -> None:
-        """Verify the newest version of an earlier serving process, and make it the target again.
+        """Verify the newest version of an earlier serving process, and have engines serve it again.
 
         If that fails, emit a warning. For a version in shared memory, also ask the trainer to
         publish it again. A publish that completes meanwhile takes precedence.
@@ -157,7 +162,8 @@ class PublishedVersions:
     async def _reread(
         self, numbered: NumberedVersion
     ) -> AsyncIterator[tuple[Manifest, list[Proof]]]:
-        """Verify an earlier process's version, and yield its manifest and each group's proof.
+        """Verify a version of an earlier serving process, and yield its manifest and each engine
+        group's proof.
 
         The weight servers keep the version for the duration of the block.
         """
@@ -174,7 +180,8 @@ class PublishedVersions:
                 yield manifest, await self._servers.prove(manifest, self._layouts())
 
     async def number_above(self, held: int) -> None:
-        """Keep new version numbers above `held`, the highest that an adopted engine has.
+        """Keep new version numbers above `held`, the highest number among the engines that were
+        adopted from an earlier serving process.
 
         This keeps the numbers unique even if `versions.json` was lost.
         """
@@ -195,7 +202,8 @@ class PublishedVersions:
             if folder.path == self._shared.folder.path:
                 return
             store = await asyncio.to_thread(VersionStore, folder.weights)
-            # The previous job may get another number while the file is written, so check again.
+            # A publish of the previous job may take another version number while `versions.json` is
+            # written, so check again.
             while store.next < self._store.next:
                 await asyncio.to_thread(store.raise_to, self._store.next)
             self._store = store
@@ -289,8 +297,8 @@ class PublishedVersions:
 
         def check_sender() -> None:
             permit()
-            # Serving has moved to another run folder, so the old store's numbers could collide with
-            # new ones.
+            # Serving has moved to another run folder, so a version number from the old folder's
+            # store could collide with those of the new folder.
             if store is not self._store:
                 raise PublishRefused(
                     f"step {step} not published: another job has taken over serving"
@@ -329,8 +337,9 @@ class PublishedVersions:
             with self._incoming(request) as incoming:
                 manifest = await incoming.manifest()
                 self._check_manifest(manifest, request.version)
-                # Serving accepts a job's sample requests as soon as its first publish returns. That
-                # version must be the target by then, so it cannot be verified later.
+                # Serving accepts a job's sample requests as soon as its first publish returns. The
+                # engines must have been told to serve that version by then, so it cannot be
+                # verified later.
                 if request.verify_later and self._verified_senders == {request.attempt}:
                     await incoming.accept()
                     numbered = await assign_number()
@@ -360,7 +369,8 @@ class PublishedVersions:
         return incoming_uploads(request, self._servers)
 
     async def _verify_numbered(self, incoming: Incoming, numbered: NumberedVersion) -> list[Proof]:
-        """Verify a version whose sender already has its number, and return the proofs.
+        """Verify a version whose number has already been returned to its sender, and return the
+        proofs.
 
         The sender cannot be given an error any more. So a failure marks the version as lost, which
         asks the trainer to publish it again.
@@ -394,7 +404,8 @@ class PublishedVersions:
     async def _complete_proofs(
         self, incoming: Incoming, numbered: NumberedVersion, pending: list[PendingProof]
     ) -> None:
-        """Verify a version that engines are already loading, and fill in their `pending` proofs.
+        """Verify a version that engines are already loading, and give the `pending` proofs the
+        checksums that those engines must report.
 
         If the verification fails, so do the proofs, and no engine serves the version.
         """
@@ -408,7 +419,8 @@ class PublishedVersions:
             proof.end(derived.exact)
 
     def _already_current(self, version: Version, store: VersionStore) -> NumberedVersion | None:
-        """Return the engines' target if it is already `version` and is intact, or else None."""
+        """Return the version that engines must serve, if it is already `version` and is neither
+        damaged nor lost. Otherwise return None."""
         known, target = store.find(version), self._pool.target
         if known is None or target is None or known != target.numbered:
             return None
@@ -449,7 +461,8 @@ class PublishedVersions:
     def _require(
         self, numbered: NumberedVersion, manifest: Manifest, proofs: Sequence[Proof]
     ) -> None:
-        """Make `numbered` the version that engines must serve, with one proof per group."""
+        """Make `numbered` the version that engines must serve, with one proof (a check of parameter
+        checksums) per engine group."""
         self._restoring = self._lost = None
         self._image = manifest.image
         if self._servers is not None:

@@ -48,8 +48,8 @@ FIRST_BACKOFF_S, MAX_BACKOFF_S = 0.5, 30.0
 
 ANSWER_S = 30.0
 """The time that a receiver gets to allocate memory and to answer, on top of
-`weights.fetch_timeout_s` and the time for registering. `scaled_s` adds time for the version's
-size."""
+`weights.fetch_timeout_s` and the time for registering its buffer with NIXL. `scaled_s` adds time
+for the version's size."""
 
 
 @dataclass(frozen=True)
@@ -141,8 +141,8 @@ class Transfers:
     def relies_on(self, server: WeightServer) -> bool:
         """Return whether transfers still need `server`, so that it must not be stopped yet.
 
-        It is needed while it sends, and while it has chunks of a wanted version of which no other
-        responsive server has a complete copy.
+        It is needed while it sends, and while it has chunks of a version that engines need and that
+        no other responsive server holds completely.
         """
         others = [s for s in self._servers if s is not server and s.responsive]
         if any(transfer.sender is server for transfer in self.sending.values()):
@@ -153,7 +153,8 @@ class Transfers:
         )
 
     def needs_detour(self) -> bool:
-        """Return whether a node with engines can get a version only through another node."""
+        """Return whether a node with engines cannot reach the holders of a version, and so must get
+        it through a third node."""
         return any(map(self._is_cut_off, self._wanted()))
 
     def _is_cut_off(self, manifest: Manifest) -> bool:
@@ -184,7 +185,7 @@ class Transfers:
         return next(writers, None) is server
 
     async def follow(self, receiver: WeightServer) -> None:
-        """Keep transferring the wanted versions to `receiver`, until cancelled.
+        """Keep transferring the versions that `receiver` should hold to it, until cancelled.
 
         Each server has one such task. A transfer that has begun to send is finished even if a newer
         version appears, so a slow node still makes progress.
@@ -277,8 +278,9 @@ class Transfers:
         # `keep` is the number of buffers that the receiver retains even if their versions are no
         # longer needed, because allocating their memory again would be slow.
         if partial is not None:
-            # This version already has a buffer, but its memory could not be allocated if older
-            # versions were still in use. Free unneeded buffers beyond two to make room.
+            # This version already has a buffer, but allocating its memory may have failed while
+            # older versions were still in use. To make room, free unneeded buffers until two
+            # buffers are left.
             keep = 2
         elif any(copy.chunks for copy in receiver.copies.values()):
             keep = 1
@@ -333,7 +335,7 @@ class Transfers:
         )
         if MISMATCH in problem:
             limit_s = scaled_s(ANSWER_S, transfer.manifest.nbytes)
-            # The damage may be in the sender's own copy, so have the sender verify that.
+            # The damage may be in the sender's own copy, so have the sender verify its copy.
             with contextlib.suppress(ServerError):
                 sender.record(await sender.call(Verify(transfer.source_id), Copy, limit_s))
 

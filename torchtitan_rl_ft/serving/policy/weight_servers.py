@@ -79,8 +79,8 @@ class WeightServers:
         """Returns the manifest digests of versions that engines use, which must stay in memory."""
 
         self.recent: deque[Version] = deque(maxlen=16)
-        """The latest published versions. The holder API uses them to tell a superseded version from
-        an unknown one."""
+        """The latest published versions. The routes in compat/holders/ use them to tell a
+        superseded version from an unknown one."""
 
         self._http = shared.http
         self._publishing: list[Manifest] = []
@@ -89,7 +89,8 @@ class WeightServers:
         """The digests of the versions that are being published and may already be transferred."""
 
         self._verifying: set[str] = set()
-        """The digests of the versions whose verification new uploads have to wait for."""
+        """The digests of the versions that are numbered but not yet verified. `reserve` gives a
+        trainer no memory for its next version until this set is empty."""
 
         self._transfers = Transfers(
             self.all, setup.weights, shared, self._changes, self.wanted, self.needed
@@ -128,7 +129,8 @@ class WeightServers:
     def remove_memory(self) -> None:
         """Delete the session's shared memory on this host, once `run` has ended for good.
 
-        The memory on other nodes is freed when their servers' places are released.
+        The memory on other nodes is freed when the job releases its weight servers' allocations on
+        those nodes.
         """
         shutil.rmtree(self.setup.memory, ignore_errors=True)
         remove_leftovers(self.setup.memory.parent)
@@ -155,8 +157,8 @@ class WeightServers:
     def publishing(self, manifest: Manifest) -> Iterator[None]:
         """Keep a version in memory during the block, while it is published but not yet current.
 
-        Its transfers do not begin here, but only once its uploads are committed. Before that, a
-        node could be sent chunks that its own ranks have already written.
+        Its transfers begin only once `commit` has told the servers which chunks the trainer ranks
+        wrote. Before that, a node could be sent chunks that its own ranks have already written.
         """
         self._publishing.append(manifest)
         self.recent.append(manifest.version)
@@ -173,7 +175,7 @@ class WeightServers:
     def keeping(self, manifest: Manifest) -> Iterator[None]:
         """Keep a version's copies in memory during the block, although its publish has not begun.
 
-        The holder API needs this while it collects a version from the user's processes.
+        compat/holders/offered.py needs this while it collects a version from the user's processes.
         """
         self._kept.append(manifest)
         try:
@@ -190,7 +192,8 @@ class WeightServers:
         self._verifying.add(manifest.digest)
 
     async def reserve(self, request: ReserveRequest) -> list[Upload]:
-        """Open an upload on the weight server of each rank's node, and return one entry per rank.
+        """Open an upload (a file in shared memory for the new version) on the weight server of each
+        trainer rank's node, and return one entry per rank.
 
         Ranks on the same server share an upload. This can wait indefinitely, so the caller must set
         a timeout. Raises ServerError.
@@ -219,7 +222,8 @@ class WeightServers:
         return Reserve(request.step, request.nbytes, drop)
 
     async def reserve_copy(self, request: ReserveRequest) -> list[Upload]:
-        """Open an upload in which a group other than the publisher writes its node's copy.
+        """Open a file in shared memory, in which a replica group other than the publisher writes
+        the version for its own node.
 
         This saves the node a transfer. Return one entry per rank, or an empty list to decline. The
         offer is accepted only if all ranks are on one node, and that node has engines and would
@@ -249,7 +253,8 @@ class WeightServers:
         return [Upload(server.name, writing.upload, file)] * len(request.nodes)
 
     async def commit_copy(self, request: CopyRequest) -> None:
-        """Commit the upload that a group has written after `reserve_copy`, as its node's copy.
+        """Make the file that a replica group has written after `reserve_copy` its node's copy of
+        the version.
 
         If a transfer has replaced the upload meanwhile, the upload is discarded. Raises
         ServerError.
@@ -282,8 +287,9 @@ class WeightServers:
         first need transfers between servers. Raises ServerError or WeightsLost.
         """
         servers = {server.name: server for server in self.all}
-        # A single server derives the proofs within the commit request. With several servers, that
-        # is left to a later request, so that transfers can run in the meantime.
+        # A single server computes the engines' expected checksums within the commit request. With
+        # several servers, that is left to a later request, so that transfers can run in the
+        # meantime.
         at_once = layouts if len(self.all) == 1 else []
         self._local.publish_written(request.step)
         writers = {upload.server for upload, _ in request.uploads}
@@ -314,7 +320,8 @@ class WeightServers:
         return await self.prove(manifest, layouts)
 
     async def prove(self, manifest: Manifest, layouts: Sequence[EngineLayout]) -> list[Proof]:
-        """Wait for a server with a complete copy, and have it derive a proof for each layout.
+        """Wait for a server with a complete copy, and have it derive a proof (the checksums that
+        engines must report) for each layout.
 
         That server also verifies the chunks that its own node's ranks wrote. This can wait
         indefinitely, so the caller must set a timeout. Raises ServerError or WeightsLost.
@@ -360,7 +367,8 @@ class WeightServers:
     # Who holds what -------------------------------------------------------------------------
 
     def check_not_lost(self, manifest: Manifest, why: str = "") -> None:
-        """Raise WeightsLost, with the message `why` if given, if no server has one of the chunks.
+        """Raise WeightsLost, with the message `why` if given, if some chunk of the version is on no
+        server.
 
         Nothing is raised while a server is restarting, because it may bring the chunk back.
         """
@@ -445,7 +453,7 @@ async def _commit(
 def _proofs(manifest: Manifest, layouts: Sequence[EngineLayout], answer: Committed) -> list[Proof]:
     """Return a proof for each entry of `layouts`, from the checksums in a server's `answer`.
 
-    Equal layouts share one proof object, which makes their engines agree with each other.
+    Equal layouts share one proof object, so that their engines must all report the same checksums.
     """
     proofs = proofs_of(manifest, layouts, answer.checksums)
     return [proofs[layout] for layout in layouts]
@@ -526,7 +534,8 @@ class NodeTransport:
             if not self._servers.is_coming(digest, server):
                 raise VersionSuperseded(f"{numbered.version} is superseded")
             self._check_not_lost(numbered)
-            # On a cluster, an engine can use only its own node's server, so waiting is pointless.
+            # On a cluster, an engine can use only its own node's server, so waiting is pointless
+            # while that server is parked after repeated failures.
             if server.node and server.policy.parked:
                 raise TransportFailed(server.parked_reason)
             if deadline.expired():

@@ -41,11 +41,12 @@ MOVES_AT_ONCE = 64
 """The most moves that one `rebalance` starts, so that it does not block the event loop for long."""
 
 MOVE_S = 5.0
-"""A requested move counts toward its target's load for at most this long. If it has not happened by
-then, the samples count for their present engine again."""
+"""Samples that were asked to move count toward the target engine's load for at most this long. If
+they have not moved by then, the samples count for their present engine again."""
 
 FIRST_BACKOFF_S, LONGEST_BACKOFF_S = 5.0, 300.0
-"""The first and the longest time for which an engine gets no moves after a failed request.
+"""The first and the longest time for which no samples are moved to an engine after a request has
+failed there.
 
 A further failure after the wait doubles the time. A sample that finishes on the engine ends the
 wait and resets the time.
@@ -78,7 +79,8 @@ class Balancer:
     ) -> None:
         self._clock, self.weight, self._suspects = clock, weight, suspects
         self._attempts: dict[int | None, dict[LaneRequest, None]] = defaultdict(dict)
-        """The attempts in flight on each slot, oldest first. The inner dict is an ordered set."""
+        """The attempts (HTTP requests) in flight on each engine slot, oldest first. The inner dict
+        is an ordered set."""
 
         self._context_tokens: dict[int | None, int] = defaultdict(int)
         """For each slot, the total number of prompt and output tokens of its samples in flight."""
@@ -90,7 +92,8 @@ class Balancer:
         """The moves that have been requested and have not happened yet."""
 
         self._withdrawals: dict[int | None, list[LaneRequest]] = {}
-        """For each slot, the queued attempts to withdraw as soon as its engine sends a token."""
+        """For each slot, the queued attempts that are to move to another engine. Their connections
+        are closed as soon as the slot's engine sends a token, which shows that it is not hung."""
 
         self._backoffs: WeakKeyDictionary[Engine, _Backoff] = WeakKeyDictionary()
         self.idle_time = IdleTime(clock)
@@ -102,7 +105,7 @@ class Balancer:
         return pass_cost(server.in_flight, self._context_tokens[server.slot])
 
     def begin(self, attempt: LaneRequest) -> None:
-        """Add the samples of an attempt that is being sent to its engine's load."""
+        """Count an attempt's samples in its engine's load, as the attempt is sent."""
         self._attempts[attempt.slot][attempt] = None
         attempt.in_flight = len(attempt.legs)
         attempt.destination.begin(attempt.in_flight)
@@ -112,8 +115,8 @@ class Balancer:
     def grew(self, attempt: LaneRequest, tokens: int) -> None:
         """Add an attempt's new `tokens` to its engine's load.
 
-        The tokens also show that the engine is not hung, so withdraw the queued attempts that were
-        waiting to leave it.
+        The tokens also show that the engine is not hung, so cancel the attempts in its queue that
+        were waiting to move to another engine.
         """
         self._add_tokens(attempt, tokens)
         for queued in self._withdrawals.pop(attempt.slot, ()):
@@ -181,8 +184,8 @@ class Balancer:
     def may_divide(self, work: RoutedWork) -> bool:
         """Return whether the samples of `work` may be split over engines or moved.
 
-        They may not while their prompt is suspected of making engines fail, or while they are being
-        retried after an engine returned non-finite log-probs.
+        That is forbidden while their prompt is suspected of making engines fail, or while they are
+        being retried after an engine returned non-finite log-probs.
         """
         return not work.not_finite and self._suspects.about(work) is None
 
@@ -205,7 +208,7 @@ class Balancer:
 
     def head_start(self, work: RoutedWork) -> int:
         """Return how many tokens a ready engine must decode before it may take `work` in place of
-        an engine that is still installing (see `AnswerLengths.head_start`).
+        an engine that is still installing a version (see `AnswerLengths.head_start`).
 
         A request for a single sample adds little load, so it need not wait.
         """
@@ -256,13 +259,13 @@ class Balancer:
 
     def _may_withdraw(self, attempt: LaneRequest) -> bool:
         """Return whether a queued attempt may be taken out of its engine's queue."""
-        # A pair's tokens come from its decode engine, so they do not show whether its prefill
-        # engine is hung.
+        # A prefill/decode pair's tokens come from its decode engine, so they do not show whether
+        # its prefill engine is hung.
         is_pair = len(attempt.destination.engines) > 1
         return not (is_pair or attempt.work.was_withdrawn or (attempt, None) in self._moving)
 
     def _running(self, attempt: LaneRequest) -> Iterator[Movable[Samples]]:
-        """Yield a candidate for each running sample of `attempt` that can be aborted and moved."""
+        """Yield a candidate for a move for each running sample of `attempt` that can be aborted."""
         work = attempt.work
         if not work.interruptible:
             return
@@ -274,7 +277,7 @@ class Balancer:
                 yield Movable((attempt, leg), 1, pass_cost(1, context), context, remaining)
 
     def _queued(self, attempt: LaneRequest, *, first: bool) -> Movable[Samples]:
-        """Return one candidate for all samples of an attempt that is still queued.
+        """Return one candidate for a move, with all samples of an attempt that is still queued.
 
         Moving them usually repeats no prefill. It does if the engine may have begun their prefill,
         which is so for the `first` attempt in its queue and for one with `n > 1` (`forked`). It

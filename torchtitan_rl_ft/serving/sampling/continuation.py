@@ -64,8 +64,9 @@ def cut_at_end(draft: Draft, request: GenerateRequest, stops: Collection[int], n
     """Truncate an aborted sample after its first stop token or at its length limit, and return the
     number of tokens removed.
 
-    SGLang checks neither in the step in which it aborts a request. With speculative decoding, that
-    step can add several tokens, so all `new` tokens of the last message are searched.
+    SGLang checks neither condition in the decoding step in which it aborts a request. With
+    speculative decoding, that step can add several tokens, so all `new` tokens of the last message
+    are searched.
     """
     ids, ends = draft.output_ids, _end_tokens(request, stops)
     length = len(ids)
@@ -86,8 +87,8 @@ def _end_tokens(request: GenerateRequest, stops: Collection[int]) -> Collection[
 class _Input:
     """The `input_ids` of one sample in a request body: the prompt, followed by its output so far.
 
-    It refers to both instead of copying them, because the body stays in memory for as long as its
-    request runs. The JSON encoder calls `tolist`.
+    This object refers to the prompt and the output instead of copying them, because the body stays
+    in memory for as long as its request runs. The JSON encoder calls `tolist`.
     """
 
     def __init__(self, prompt: list[int], output: Column) -> None:

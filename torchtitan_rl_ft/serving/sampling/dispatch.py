@@ -46,7 +46,7 @@ def choose(
 
 
 class Dispatcher:
-    """Admits the parts of requests to engines, in their order of arrival.
+    """Admits the parts of requests (subsets of their samples) to engines, in order of arrival.
 
     Each engine group has one queue for each level of `Isolation`. Only the part at the head of a
     queue looks for an engine, so a change in the pool does not wake all waiting parts.
@@ -65,17 +65,18 @@ class Dispatcher:
         balancer: Balancer,
     ) -> None:
         self._pool, self._changes, self._gateway, self._clock = pool, changes, gateway, clock
-        # `_wake` wakes the waiting parts. It has its own scope of changes, so that it does not also
-        # wake the task of every engine.
+        # `_wake` wakes the work that waits in `admit`. It has its own scope of changes, so that it
+        # does not also wake the task of every engine.
         self._wake = changes.scope().notify
         self._installing, self._balancer = installing, balancer
         self._lines: dict[tuple[str, Isolation], asyncio.Lock] = defaultdict(asyncio.Lock)
         self._lanes: dict[int | None, Lane] = defaultdict(Lane)
-        """The lane of each unit (an engine, or prefill and decode engines that work together). The
-        key None stands for the gateway."""
+        """The lane, which tracks the requests in flight, of each unit (an engine, or prefill and
+        decode engines that work together). The key None stands for the gateway."""
 
         self._reserved: dict[str, Lane] = {}
-        """For each group, the lane that is being emptied so that a suspect can run alone."""
+        """For each engine group, the lane of the engine that gets no new work, so that a prompt
+        that is suspected of making engines fail can run there alone."""
 
         self._affinity = Affinity()
         self._weight = balancer.weight
@@ -86,14 +87,15 @@ class Dispatcher:
 
         self._rebalancing: set[str] = set()
         self.waiting: Counter[tuple[str, Isolation]] = Counter()
-        """The number of parts in each queue, by engine group and isolation."""
+        """The number of `admit` calls that wait in each queue, by engine group and isolation."""
 
         self.heard_s: dict[str, float] = defaultdict(float)
-        """For each engine group, the time at which its last token arrived."""
+        """For each engine group, the time at which its last token arrived. Waiting requests count
+        their timeout from then."""
 
     @property
     def idle(self) -> bool:
-        """Whether no attempt is in flight and no part is waiting."""
+        """Whether no request is in flight on an engine, and no work is waiting for one."""
         return not (any(lane.attempts for lane in self._lanes.values()) or self.waiting.total())
 
     async def admit(self, work: RoutedWork, suspect: SuspectPrompt | None) -> LaneRequest | None:
@@ -140,7 +142,7 @@ class Dispatcher:
 
     def started(self, attempt: LaneRequest) -> None:
         """Record that one of the attempt's samples has its first token, so it has left the engine's
-        queue. Waiting parts may fit now."""
+        queue. Work that waits for an engine may fit now."""
         attempt.lane.started(attempt)
         if attempt.isolation is Isolation.APART:
             self.end_isolation(attempt)
@@ -148,13 +150,14 @@ class Dispatcher:
             self._wake()
 
     def end_isolation(self, attempt: LaneRequest) -> None:
-        """Treat an isolated attempt as a normal one, so that others may use its engine."""
+        """Treat the isolated attempt of a suspected prompt as a normal one, so that other requests
+        may use its engine."""
         attempt.isolation = Isolation.NONE
         attempt.lane.trial = None
         self._wake()
 
     def refused(self, attempt: LaneRequest) -> None:
-        """Back off from the overloaded engine that refused `attempt`, and wake the waiting parts
+        """Back off from the overloaded engine that refused `attempt`, and wake the waiting work
         when the back-off ends."""
         backoff_s = self._lane(attempt.destination).refused(attempt, self._clock())
         asyncio.get_running_loop().call_later(backoff_s + 0.001, self._wake)
@@ -223,9 +226,10 @@ class Dispatcher:
     ) -> LaneRequest | None:
         """Choose an engine for `work` and book room on it. Return None if none can take it now.
 
-        New work goes through the gateway, if that can be used. Otherwise, work without isolation
-        prefers the target of its move, then the engine that has cached its episode, and then the
-        engine with the least load. A suspected prompt avoids the slots on which it has failed.
+        New work goes through the gateway, if that can be used. Otherwise, work that need not be
+        isolated prefers the engine that the balancer is moving it to, then the engine that has
+        cached its episode, and then the engine with the least load. A suspected prompt avoids the
+        slots on which it has failed.
         """
         if not servers:
             return None
@@ -279,10 +283,11 @@ class Dispatcher:
         return self._book(work, found, found.slot, samples, suspect, isolation)
 
     def _admits(self, lane: Lane, isolation: Isolation) -> bool:
-        """Return whether the lane's suspected prompts allow another attempt with this `isolation`.
+        """Return whether the engine of `lane` may take an attempt with this `isolation`, given the
+        prompts that are being tested there for making engines fail.
 
         A lane runs one isolated attempt (its `trial`) at a time. Normal attempts stay away while a
-        suspect runs there alone, or while the lane is being emptied for one.
+        suspected prompt runs there alone, or while the lane is being emptied for such a prompt.
         """
         if isolation is not Isolation.NONE:
             return lane.trial is None
@@ -335,7 +340,8 @@ class Dispatcher:
             servers, _ = self._look_at_pool(group)
             self._balancer.rebalance(group, [self._engine_load(server) for server in servers])
             self._balancer.idle_time.update()
-            # An engine may have decoded enough tokens by now to take the work that is being held.
+            # An engine may have decoded enough tokens by now to take the work that is waiting for
+            # engines that are still installing a version.
             if self._held.get(group):
                 self._wake()
 
@@ -373,8 +379,9 @@ class Dispatcher:
     def _emptied(
         self, group: str, servers: Sequence[Server], avoid: Collection[int]
     ) -> list[Server]:
-        """Reserve the least busy engine for a suspected prompt that has to run alone.
+        """Reserve an engine for a prompt that has to run alone because it may make engines fail.
 
+        An engine that already runs an isolated prompt is preferred, and then the least busy one.
         Return a list with that engine once it is idle, and an empty list until then. Prompts that
         only need to run apart from other suspects go first. A group reserves one engine at a time,
         so that the others keep serving.
@@ -387,7 +394,8 @@ class Dispatcher:
         if self._reserved.get(group) is not lane:
             self._reserved[group] = lane
             self._wake()
-        # A request through the gateway may be on this engine, until its response names another.
+        # A request through the gateway may be on this engine, until its response names another
+        # engine.
         unrouted = any(not a.destination.engines for a in self._lanes[None].attempts)
         if lane.attempts or server.in_flight or unrouted:
             return []

@@ -27,13 +27,13 @@ from torchtitan_rl_ft.serving.sampling.lanes import LaneRequest
 from torchtitan_rl_ft.storage import pause
 
 LONGEST_STEP_S = 600.0
-"""A step ends after this long at the latest, so that engines are compared even if no new version
-arrives."""
+"""Once a period of measurement (a *step*) has lasted this long, it ends as soon as any request
+does, so that engines are compared even if no new version arrives."""
 
 SLICE_S = 20.0
-"""While several engines are working, a longer step is cut into steps of this length. Moving samples
-between engines keeps their loads alike over such a time, so they compare well, and a slow engine is
-found before the batch is complete."""
+"""While several engines are working, a period of measurement is ended after this long. Moving
+samples between engines keeps their loads alike over such a time, so their speeds compare well, and
+a slow engine is found before the batch is complete."""
 
 MAX_WEIGHT = 1e6
 
@@ -47,19 +47,20 @@ _PASSES = 1
 
 @dataclass
 class _Sparing:
-    """How much a slow engine is spared, and for how long."""
+    """How much less work a slow engine gets, and for how long."""
 
     weight: float
     """How many samples on a healthy engine each of this engine's samples counts as."""
     rest: int = FIRST_REST
-    """The length of the current rest, in rounds. It doubles each time that a full load shows the
-    engine still slow."""
+    """The length of the current rest (the time with less work), in rounds of comparison. It doubles
+    each time that a full load shows the engine still slow."""
     rounds_left: int = FIRST_REST
-    """The rounds that remain of the rest. At 0, the engine gets a full load."""
+    """For how many more rounds of comparison the engine gets less work. At 0, it gets a full load,
+    to test whether it has recovered."""
 
     def update(self, name: str, judged: Round) -> None:
-        """Advance by one round: count down or end the rest, begin a longer one, or raise the
-        weight."""
+        """Apply one round of comparison: count down or end the engine's rest (its time with less
+        work), begin a longer rest, or reduce its work further."""
         slowdown = judged.slowdowns.get(name)
         slow = slowdown is not None and slowdown.least >= NORMAL
         if not self.rounds_left:
@@ -71,7 +72,8 @@ class _Sparing:
         else:
             self.rounds_left -= 1
         # If the engine still finishes last or has longer passes than every peer, its smaller load
-        # has not helped enough. Spare it more by that factor.
+        # has not helped enough. Raise its weight by the factor by which it lags, so that it gets
+        # even less work.
         if slow:
             own = judged.efforts[name]
             peers = [effort for peer, effort in judged.efforts.items() if peer != name]
@@ -85,7 +87,7 @@ class _Sparing:
 
 @dataclass(slots=True)
 class _Meter:
-    """Counts the work of one engine incarnation in the current step."""
+    """Counts the work of one engine incarnation in the current period of measurement."""
 
     engine: Engine
     number: int
@@ -98,7 +100,7 @@ class _Meter:
     """The estimated number of forward passes since the engine's start. Each pass gives every
     running sample one token."""
     earlier_passes: int = 0
-    """The value of `passes` when the current step began."""
+    """The value of `passes` when the current period of measurement began."""
     tokens: int = 0
     samples: int = 0
     attended: int = 0
@@ -108,11 +110,12 @@ class _Meter:
     """The attention work of prefill, counted in the same way as `attended`."""
 
     def take(self) -> Effort:
-        """Return the engine's effort in this step, and reset the counters for the next step.
+        """Return the engine's busy time and work in this period, and reset the counters.
 
-        Each unit of work gives one kind of cost the highest weight that is plausible. New samples
-        and prefilled tokens can be 0 in a step, so they are no units by themselves, but are added
-        to the decoded tokens. A prefilled token is taken to cost no more than a decoded one.
+        The work is counted in several units, each of which gives one kind of cost the highest
+        plausible weight. New samples and prefilled tokens can be 0 in a period, so they are not
+        units by themselves, but are added to the decoded tokens. A prefilled token is taken to cost
+        no more than a decoded one.
         """
         tokens, starts = self.tokens, SAMPLE_TOKENS * self.samples
         decode = tokens, self.passes - self.earlier_passes, self.attended, tokens + starts
@@ -125,8 +128,8 @@ class _Meter:
 
 
 class EnginePace:
-    """Times the engines from the token streams that the router receives, and weights the
-    slow ones."""
+    """Times the engines from the token streams that the router receives, and gives slow engines a
+    weight that reduces their share of the work."""
 
     def __init__(self, events: EventSink, clock: Callable[[], float]) -> None:
         self._events, self._clock = events, clock
@@ -143,7 +146,7 @@ class EnginePace:
 
     def weight(self, server: Server) -> float:
         """Return how many samples on a healthy engine each sample on `server` counts as. It is 1
-        unless the engine is being spared."""
+        unless the engine is getting less work because it is slow."""
         sparing = self._meter(server.engines[-1]).sparing
         return sparing.weight if sparing and sparing.rounds_left else 1.0
 
@@ -156,7 +159,8 @@ class EnginePace:
             time before calling it.
         """
         destination = attempt.destination
-        # For each leg, this is the engine's pass count just before the leg's first token.
+        # For each leg (this request's work on one sample), this is the engine's count of forward
+        # passes just before the leg's first token.
         first_pass: dict[Leg, int] = {}
         last_heard_in_step: dict[Leg, float] = {}
         version = destination.version or 0
@@ -175,16 +179,16 @@ class EnginePace:
             meter.busy_s += attempt.heard_s - since_s
             meter.heard_s = attempt.heard_s
             context = prompt_tokens + len(leg.draft.output_ids) - new
-            # This is the leg's first message. The leg may have waited in the engine's queue, so its
-            # first pass can be later than the one at which the request was sent.
+            # This is the sample's first message. The sample may have waited in the engine's queue,
+            # so its first forward pass can be later than the one at which the request was sent.
             if leg not in first_pass:
                 first_pass[leg] = max(passes_before.get(meter.number, 0), meter.passes - tokens)
                 prefilled = max(0, context - leg.cached_tokens)
                 meter.samples += 1
                 meter.prefilled += prefilled
                 meter.prefill_attended += prefilled * (context - prefilled // 2)
-            # A full KV cache may have sent the leg back to the queue, where it missed passes. So
-            # its first pass is estimated again once per step.
+            # A full KV cache may have sent the sample back to the queue, where it missed forward
+            # passes. So its first pass is estimated again once per period of measurement.
             if last_heard_in_step.get(leg) != self._step_began_s:
                 last_heard_in_step[leg] = self._step_began_s
                 first_pass[leg] = max(first_pass[leg], meter.passes - tokens)
@@ -199,8 +203,8 @@ class EnginePace:
         return heard
 
     def request_ended(self, idle: bool) -> None:
-        """End the step if this request was the last one running, or if the step has lasted too
-        long.
+        """End the period of measurement (the step) if this request was the last one running, or if
+        the period has lasted too long.
 
         `idle` says that no engine has work left. That ends a step only once per version. Otherwise
         the step ends in `listen`, with the first request for a new version.
@@ -213,8 +217,8 @@ class EnginePace:
     def _peers_work(self, meter: _Meter) -> bool:
         """Return whether another engine of the same group is generating.
 
-        A step is cut only then, because the time in which an engine works alone must be judged
-        together with its peers' earlier work.
+        A period of measurement is ended early only then, because the time in which an engine works
+        alone must be judged together with its peers' earlier work.
         """
         others = (other.engine for other in self._meters.values() if other is not meter)
         return any(e.in_flight and e.group.name == meter.engine.group.name for e in others)
@@ -228,12 +232,13 @@ class EnginePace:
         return meter
 
     def _end_step(self) -> None:
-        """Hand each engine's effort to its group's comparison, and act on the findings."""
+        """End the period of measurement: compare the speeds of each group's engines, and act on
+        those that are found slow or recovered."""
         self._step_began_s = self._clock()
         self._meters = {n: m for n, m in self._meters.items() if not m.engine.gone.is_set()}
         before_s, self._paused_s = self._paused_s, pause.paused_s()
         for name, meter in self._meters.items():
-            # A storage pause fell into this step. The engines worked while the clock stood still,
+            # A storage pause fell into this period. The engines worked while the clock stood still,
             # so the measurement is discarded.
             if self._paused_s != before_s:
                 meter.take()
@@ -246,7 +251,8 @@ class EnginePace:
                     self._act(meter, finding, judged)
 
     def _act(self, meter: _Meter, finding: Finding, judged: Round) -> None:
-        """Report a finding, and begin, adjust or end the sparing of its engine."""
+        """Report that an engine is slow or has recovered, and begin, adjust or end the reduction of
+        its work."""
         if meter.engine.plan.external_url is None:
             slow_parts.report(self._events, finding)
         elif meter.sparing is None:

@@ -133,8 +133,8 @@ class Responder:
         began_s = beat_s = clock.real()
         tokens = count_tokens(generation.progress.drafts)
         try:
-            # Rollout sends only a few requests with many partial tokens at a time. Acknowledge this
-            # one at once, so that rollout can send the next.
+            # Rollout uploads only a few requests with many tokens of unfinished samples at a time.
+            # Acknowledge this request at once, so that rollout can send the next.
             if self._packed and tokens > MANY_HELD_TOKENS:
                 await self._send_line(encode({"partial": None}))
             while not task.done():

@@ -102,8 +102,9 @@ class Movable(Generic[T]):
     def gains(self, source: EngineLoad, target: EngineLoad) -> bool:
         """Return whether moving these samples from `source` to `target` is worth the prefill.
 
-        Their faster forward passes must save more time than the prefill costs all samples on the
-        target. The prefill must also cost at most MAX_PREFILL times the work that the source sheds.
+        Their faster forward passes must save more time than the prefill delays all samples on the
+        target together. The prefill must also cost at most MAX_PREFILL times the work that the
+        source sheds.
         """
         passes = max(1, self.remaining_tokens)
         prefill = prefill_cost(self.prefill_tokens) * target.weight

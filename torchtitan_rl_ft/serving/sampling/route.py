@@ -56,7 +56,8 @@ class GenerateRoute:
         """
         request = await read_body(http_request, GenerateRequest)
         earlier_turns = len(request.input_ids) if request.affinity else 0
-        # Hashing and copying many tokens blocks the event loop, so large requests take turns.
+        # Hashing and copying many tokens blocks the event loop, so a large request first waits for
+        # its turn, which lets other tasks run.
         await turn(count_tokens(request.held) + earlier_turns)
         admission = self._admission
         if not await admission.opened(request.timeout_s):

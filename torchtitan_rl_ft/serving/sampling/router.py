@@ -63,7 +63,7 @@ MAX_FAILURES = 4
 that is still healthy afterwards."""
 
 MAX_ABORTS = 16
-"""A request fails once engines have aborted one of its parts this often.
+"""A request fails once engines have aborted the same part (subset of its samples) this often.
 
 An abort does not count if the attempt produced a token, or if it was merely waiting in the engine's
 queue during a weight update.
@@ -201,7 +201,8 @@ class Router:
         work.parts.start(self._complete(work))
 
     async def _complete(self, work: RoutedWork) -> None:
-        """Run attempts until all samples of the part `work` have finished. Raises as `generate`."""
+        """Send the samples of `work` to engines until all of them have finished. Raises the same
+        errors as `generate`."""
         request, dispatcher = work.request, self._dispatcher
         while await self._count_missing(work):
             suspect = self._suspect(work)
@@ -224,14 +225,15 @@ class Router:
             self._suspects.clear_samples(work.prompt, work.indices)
 
     async def _count_missing(self, work: RoutedWork) -> int:
-        """Apply the stop strings to the part's samples, and return how many are unfinished."""
+        """Apply the stop strings to the samples of `work`, and return how many are unfinished."""
         if work.stopper:
             removed = await work.stopper.settle({i: work.drafts[i] for i in work.indices})
             self.wasted_tokens += removed
         return len(work.missing)
 
     def _suspect(self, work: RoutedWork) -> SuspectPrompt | None:
-        """Return the record of failures of the part's prompt, or None if it is not suspected.
+        """Return the record of engine failures during the prompt of `work`, or None if the prompt
+        is not suspected of causing any.
 
         Raises RequestFailed if the prompt is known to crash or hang engines.
         """
@@ -244,9 +246,9 @@ class Router:
     async def _may_send(self, work: RoutedWork, attempt: LaneRequest) -> bool:
         """Return whether an attempt that has just been admitted to an engine may still be sent.
 
-        While it waited, another request with the same prompt may have changed the isolation that
-        the prompt needs. An attempt that runs alone also needs an engine that is alive now:
-        otherwise the prompt would be blamed for an earlier death.
+        While the attempt waited, another request with the same prompt may have changed the
+        isolation that the prompt needs. An attempt that runs alone also needs an engine that is
+        alive now: otherwise the prompt would be blamed for an earlier death.
         """
         suspect = attempt.suspect = self._suspect(work)
         required = suspect.isolation if suspect else Isolation.NONE
@@ -323,7 +325,8 @@ class Router:
     def _prepare(
         self, work: RoutedWork, attempt: LaneRequest, indices: list[int]
     ) -> dict[str, Any]:
-        """Create the attempt's legs for the samples `indices`, and return the body to send."""
+        """Create a `Leg`, which receives the engine's tokens, for each of the samples `indices`,
+        and return the request body to send."""
         request, engine = work.request, attempt.destination
         scored = len(request.input_ids) - request.score_from if request.score_from else 0
         legs = attempt.legs = {
@@ -406,8 +409,8 @@ class Router:
                 # The engine refused to continue partial samples. The prompt alone may be valid, so
                 # start those samples over.
                 self.wasted_tokens += work.restart()
-        # Check the engine's health, unless the error is a timeout under the request's own limit and
-        # that limit is shorter than the engine's.
+        # Have the engine's health checked, unless the request has merely exceeded a timeout of its
+        # own that is shorter than the engine's.
         elif type(error) is not EngineTimeout or work.request.timeout_s >= self._engine_timeout_s:
             engine.suspect(str(error))
         if isinstance(error, AnswerInvalid):
@@ -430,24 +433,27 @@ class Router:
             )
 
     async def _ask(self, work: RoutedWork, attempt: LaneRequest, body: dict[str, Any]) -> None:
-        """Send `body` to the attempt's engine, and append the tokens that it returns to the legs.
+        """Send `body` to the attempt's engine, and append the returned tokens to their samples.
 
-        Return once all legs have ended. Raise if the engine fails or is retired, if it makes no
-        progress, or if the attempt is withdrawn or cleared. Messages that an engine sends after its
-        retirement are ignored.
+        Return once the engine has finished or aborted every sample. Raise if the engine fails, is
+        retired or makes no progress, if the balancer withdraws the attempt, or if its prompt has
+        proved harmless and must make way for another suspected prompt. Messages that an engine
+        sends after its retirement are ignored.
         """
         engine, lane, progress = attempt.destination, attempt.lane, work.progress
         heard_s, group = self._dispatcher.heard_s, work.request.group
         measure = self._pace.listen(attempt, len(work.request.input_ids))
         balancer = self._balancer
-        # Messages name a leg by its position. Copy the legs, because a move removes one.
+        # The engine's messages name a sample by its position in this list. Copy the list, because
+        # moving a sample to another engine removes its leg from `attempt.legs`.
         legs = list(attempt.legs)
         read_before = work.prompt_was_read
         if read_before:
             self._start_rest(work, attempt)
 
         def take(message: dict[str, Any]) -> None:
-            """Append one message of the engine to its leg, and record the progress."""
+            """Append the tokens in one message of the engine to their sample, and record the
+            progress."""
             # A prefill/decode pair can still deliver messages just after the attempt has ended.
             if engine.gone.is_set() or attempt.answer is None:
                 raise EngineGone(f"{engine.name} was retired: {engine.reason}")
@@ -530,8 +536,8 @@ class Router:
         self._dispatcher.started(attempt)
 
     def _start_rest(self, work: RoutedWork, attempt: LaneRequest) -> None:
-        """Start a new part for the unfinished samples that `attempt` does not include, so that
-        other engines can run them.
+        """Split off the unfinished samples that `attempt` does not include as separate work, so
+        that other engines can run them.
 
         Call this only after an engine has prefilled the prompt. Otherwise a prompt that crashes
         engines would crash several at once.
@@ -556,11 +562,12 @@ class Router:
     def _clear_if_past(
         self, work: RoutedWork, attempt: LaneRequest, suspect: SuspectPrompt
     ) -> None:
-        """Stop suspecting the part's samples once they have grown past the point where they failed.
+        """Stop suspecting the samples of `work` once they have grown past the length at which their
+        engine failed.
 
-        They must pass it by more than one message per sample, because the failed engine may have
-        generated that many tokens without sending them. Raises _Cleared to end the attempt if
-        another suspected prompt is waiting to run alone.
+        They must pass it by more than one streamed message per sample, because the failed engine
+        may have generated that many tokens without sending them. Raises _Cleared to end the attempt
+        if another suspected prompt is waiting to run alone.
         """
         reached, lengths = suspect.reached_tokens, work.lengths
         beyond = [lengths[i] - reached[i] for i in work.missing if i in reached]
@@ -585,7 +592,7 @@ class Router:
             leg.draft.legs.append(trace)
 
     def _close_legs(self, work: RoutedWork, attempt: LaneRequest) -> None:
-        """Close all legs of an attempt that has ended.
+        """Do the bookkeeping for each sample of an attempt that has ended.
 
         Unfinished samples keep their tokens if another engine can continue them. Otherwise they
         start over.

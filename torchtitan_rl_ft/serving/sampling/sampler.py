@@ -100,8 +100,8 @@ class Sampler:
             raise RequestRejected("only groups that serve the policy can resume partial samples")
         for sample in request.held or ():
             _check_tokens("held", sample.output_ids.bounds(), vocabulary)
-        # Colocated engines may have freed their GPU memory for a training step that was then
-        # refused. They need that memory back to generate.
+        # Colocated engines may have freed their GPU memory for a training step that then did not
+        # commit, so no new version follows. They need that memory back to generate.
         self.pool.take_memory_back()
         # The seeds identify episodes for cache affinity, so read them before they are replaced.
         prefixes = prefixes_of(request)
