@@ -28,18 +28,19 @@ T = TypeVar("T")
 
 POLL_S = 0.25
 STATE_AGE_S = 0.05
-"""How long a reading of the board is reused, because every reading of the clock asks for it."""
+"""How long a reading of the board is reused, because every call of the clock needs the board's
+pause state."""
 
 MAX_RETRY_S = 60.0
 """The longest delay before a failed operation is repeated."""
 
 AFTERMATH_S = 5.0
-"""A process that fails within this time after a pause is excused, because it may have met its error
-during the pause."""
+"""A process that fails within this time after a storage pause is not charged to its restart budget,
+because it may have met its error during the pause."""
 
 
 class _View:
-    """This process's cached view of its job's board."""
+    """This process's cached view of its job's board, the shared folder that announces pauses."""
 
     def __init__(self, board: Board | None, waits: bool = True) -> None:
         self.board, self.waits = board, waits
@@ -174,8 +175,8 @@ async def patiently_async(where: Path | str, operation: Callable[[], Awaitable[T
 
 
 class _Attempts(contextlib.ExitStack):
-    """Keeps one complaint on the board, from an operation's first storage error until the block
-    ends."""
+    """Keeps one complaint, which asks the supervisor to pause the job, on the board from an
+    operation's first storage error until the block ends."""
 
     def __init__(self, where: Path | str) -> None:
         super().__init__()
@@ -187,14 +188,15 @@ class _Attempts(contextlib.ExitStack):
         """Return whether the operation should be repeated after `error`, and post the complaint if
         so.
 
-        That takes a storage error, and a supervisor that will see the complaint.
+        The operation is repeated only after a storage error, and only if a supervisor will see the
+        complaint.
         """
         why = storage_failure(error, self._outer)
         if why is None or _view.board is None or _view.board.state() is None:
             return False
         if not self._complained:
-            # If the complaint cannot be posted, nobody would limit the wait, so the error is not
-            # excused.
+            # If the complaint cannot be posted, nobody would limit the wait, so the operation is
+            # not repeated.
             with contextlib.suppress(OSError):
                 self.enter_context(_view.board.complaint(f"{self._where}: {why}"))
                 self._complained = True
@@ -230,7 +232,8 @@ async def wait_async() -> None:
 def while_waiting(keep_alive: Callable[[], object]) -> Generator[None]:
     """Within the block, call `keep_alive` periodically whenever this thread waits for the storage.
 
-    A group's first rank uses this to keep its other ranks from timing out while they wait for it.
+    A group's first rank uses this to keep the group's other ranks from timing out while they wait
+    for that rank.
     """
     outer, _thread.keep_alive = getattr(_thread, "keep_alive", None), keep_alive
     try:

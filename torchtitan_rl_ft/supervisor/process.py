@@ -42,11 +42,11 @@ from torchtitan_rl_ft.supervisor.restarts import RestartLimits, RestartPolicy, R
 from torchtitan_rl_ft.supervisor.stuck import Stuck, in_the_way, named, record
 
 ROOM_RETRY_S = 1.0
-"""How often a process that has no place to run asks for one again."""
+"""How often a process for which no node has free devices asks for them again."""
 
 ROOM_GRACE_S = 5.0
-"""A process is parked after it has found no place to run for this long. The delay allows for
-devices that were just released, which take a moment to become free."""
+"""A process is reported as parked (left out of the job) after it has found no free devices for this
+long. The delay allows for devices that were just released, which take a moment to become free."""
 
 KERNEL_KILL = "killed by the kernel: out of host memory"
 _KILL_DELAYS_S = {-9: 5.0, 137: 15.0}
@@ -67,7 +67,7 @@ class SupervisedProcess(ABC):
             when another job takes over a serving session.
         events: Receives the events of the process's starts and exits.
         limits: Returns the restart budget.
-        needs: The devices that the process needs. The default is one place without devices.
+        needs: The devices that the process needs. By default, it needs a node but no devices.
     """
 
     def __init__(
@@ -94,17 +94,20 @@ class SupervisedProcess(ABC):
         """The number of the current or last incarnation, among all starts of this name in the run
         folder."""
         self.starts = 0
-        """The number of incarnations that this object has supervised."""
+        """The number of incarnations (started or adopted processes) that this object has
+        supervised."""
         self.was_ready = False
         self.waits_for_node = False
         self.last_failure = ""
         self._records: dict[Path, ErrorRecord] = {}
-        """The record of repeated errors of each run folder that this process has worked for."""
+        """For each run folder that this process has worked for, the stored record in which
+        `count_conviction` counts wrong results."""
         self._blocked = False
-        """Whether the process is parked until a stuck process on this host is gone."""
+        """Whether the process is parked until an unkillable process on this host, which holds its
+        GPUs, locks or ports, is gone."""
         self._held_places: dict[asyncio.Task[None], Stuck] = {}
-        """The tasks that keep a place on another node reserved while a stuck process occupies it
-        (see `_hold`)."""
+        """The tasks that keep devices on another node reserved while an unkillable process occupies
+        them (see `_hold`)."""
 
     @abstractmethod
     async def launch(self, log: Path) -> Process:
@@ -127,7 +130,7 @@ class SupervisedProcess(ABC):
     @property
     def wanted(self) -> bool:
         """Whether the process should still be started. An override returns False to abandon a start
-        that is waiting for a place or for storage."""
+        that is waiting for devices or for storage."""
         return True
 
     @property
@@ -158,8 +161,8 @@ class SupervisedProcess(ABC):
                     self.process = None
         finally:
             self.process = None
-            # Let new holding tasks start. A task that is cancelled before it has started never runs
-            # its `finally`, and would not release its place.
+            # Let the tasks that `_hold` has just created start. A task that is cancelled before it
+            # has started never runs its `finally`, and would not release its devices.
             if self._held_places:
                 await asyncio.sleep(0)
             held = list(self._held_places)
@@ -169,14 +172,15 @@ class SupervisedProcess(ABC):
             await asyncio.gather(*held, return_exceptions=True)
 
     async def release_places(self) -> None:
-        """Give the process's places back to the launcher. The next start reserves new ones."""
+        """Give the process's places (its devices on each node) back to the launcher. The next start
+        reserves new ones."""
         places, self.places = self.places, []
         await self.launcher.release(places)
 
     # Incarnations -----------------------------------------------------------------------
 
     async def start(self) -> Process | None:
-        """Reserve places and start an incarnation, after any storage pause has ended.
+        """Reserve devices and start an incarnation, after any storage pause has ended.
 
         Returns None if the launch fails, or if the process is no longer `wanted`.
         """
@@ -201,8 +205,8 @@ class SupervisedProcess(ABC):
         return await self.launch(self.log)
 
     async def _reserve(self) -> bool:
-        """Make sure that the process has places to run in. Return False if it is no longer
-        `wanted`.
+        """Make sure that the process has places (devices on nodes) to run in. Return False if it is
+        no longer `wanted`.
 
         The previous places are kept if they are still good. Otherwise this asks for new ones until
         it gets them. After a grace period the process is reported as parked, but it keeps asking,
@@ -231,11 +235,11 @@ class SupervisedProcess(ABC):
         return True
 
     async def wait_for_room(self) -> None:
-        """Sleep until it is time to look again for a place to run."""
+        """Sleep until it is time to look again for free devices."""
         await self.policy.pause(Retry(ROOM_RETRY_S))
 
     def no_room(self, cause: str) -> None:
-        """Park the process because it has no place to run."""
+        """Park the process because the devices, locks or ports that it needs are not free."""
         self.park(cause, ROOM_RETRY_S)
 
     def attach(self, process: Process) -> None:
@@ -324,11 +328,11 @@ class SupervisedProcess(ABC):
     # Processes that cannot be killed ----------------------------------------------------
 
     async def fence(self, survivors: Sequence[ProcessId]) -> None:
-        """Warn of processes that have survived `Process.end`, and keep later starts off what they
-        hold.
+        """Warn of processes that have survived `Process.end`, and keep later starts off the GPUs
+        and other resources that they hold.
 
-        On this host, they are recorded in the run folder. On a cluster, their places stay reserved
-        until they are gone, and the next incarnation gets other places.
+        On this host, they are recorded in the run folder. On a cluster, their devices stay reserved
+        until the processes are gone, and the next incarnation gets other devices.
         """
         if not any(place.node for place in self.places):
             stuck = self.left_here(survivors)
@@ -352,7 +356,8 @@ class SupervisedProcess(ABC):
         return in_the_way(self._folder(), self.name, gpus)
 
     async def _until_unblocked(self) -> bool:
-        """Stay parked while a stuck process holds something that this process needs on this host.
+        """Stay parked while an unkillable process holds something that this process needs on this
+        host.
 
         Returns True once nothing is in the way, or False if the process is no longer `wanted`.
         """

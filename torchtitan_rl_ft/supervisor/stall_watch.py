@@ -34,8 +34,8 @@ ANSWER_S = 2.0
 job declares it lost."""
 
 RELIEF_S = 3.0
-"""After a kill, the stalls of all other parts are shortened by this much, because they may only
-have been waiting for the killed part."""
+"""After a kill, this much is subtracted from the measured stall of every other part of the job,
+because those parts may only have been waiting for the killed one."""
 
 Call = Callable[..., Awaitable[Any]]
 """`call(record, function, *args)` runs the function on the host of the record's process. It returns
@@ -45,14 +45,15 @@ the function's result, or None if that host cannot be reached."""
 async def keep_looking(look: Callable[[float], Awaitable[None]], interval_s: float) -> None:
     """Call `look(passed_s)` every `interval_s` until cancelled, except during a storage pause.
 
-    `passed_s` is the time since the previous turn. Errors are logged, and the loop continues.
+    `passed_s` is the time since the previous iteration, but at most twice `interval_s`. Errors are
+    logged, and the loop continues.
     """
     last_s = clock.now()
     while True:
         await asyncio.sleep(interval_s)
         now_s = clock.now()
-        # A look that kills a process takes long. The cap keeps that delay from counting as a stall
-        # of the others.
+        # A call of `look` that kills a process takes long. The cap keeps that delay from counting
+        # as a stall of the other processes.
         passed_s = min(now_s - last_s, 2 * interval_s)
         last_s = now_s
         try:
@@ -64,7 +65,8 @@ async def keep_looking(look: Callable[[float], Awaitable[None]], interval_s: flo
 
 
 class StallWatch:
-    """Measures the stalls of a set of parts, and learns their limits.
+    """Measures the stalls of a set of parts (processes that wait for each other), and learns how
+    long a stall may last.
 
     Call `look` about once a second. Then ask `overdue` for each of `parts`, and call `report`
     before killing a part that is overdue.
@@ -75,7 +77,8 @@ class StallWatch:
         self.parts: dict[Hashable, Part] = {}
         self._events, self._call = events, call
         self._alone: dict[str, dict[str, Part]] = {}
-        """For each suspected engine, its processes as separate parts (see `processes_of`)."""
+        """For each engine whose health is being checked, its processes as separate parts (see
+        `processes_of`)."""
         self._stalled_names: set[str] = set()
         """The roles or engines whose stall has been announced by an event, and has not ended yet.
         """
@@ -147,8 +150,8 @@ class StallWatch:
         first, *others = guilty
         if late.origin == LEARNED and not part.stopped:
             self.limits.killed(first, late.limit_s)
-        # The first suspect writes its stacks before the others do. The processes may share one log,
-        # from which its position is read back.
+        # The first guilty process writes its stacks before the others do, because they may share
+        # one log, from which the first one's position in the code is read back.
         where = await self._ask(first, last_position, first.id)
         rest = (self._ask(r, last_position, r.id) for r in part.records if r != first)
         await asyncio.gather(*rest)
@@ -176,8 +179,8 @@ class StallWatch:
         return cause
 
     async def _update(self, part: Part, records: Sequence[PhaseRecord], passed_s: float) -> None:
-        """Give a part its new records, with the kernel's counters if needed, and learn from a stall
-        that has ended."""
+        """Give a part its new records, with the kernel's counters if needed, and let a stall that
+        has ended by itself inform the learned limits."""
         phases = {record.phase for record in part.records}
         activities = {}
         is_suspected = records[0].name in self._alone
@@ -198,8 +201,8 @@ class StallWatch:
                 self._update_alone(record, activities[record.rank], passed_s)
 
     def _update_alone(self, record: PhaseRecord, activity: Activity, passed_s: float) -> None:
-        """Give a reading to the single-process part of a suspected engine, or start that part with
-        it."""
+        """Update the stall of one process of an engine whose health is being checked, or start
+        measuring that process."""
         alone = self._alone[record.name]
         if record.rank in alone and alone[record.rank].has([record]):
             alone[record.rank].update([record], {record.rank: activity}, passed_s)
@@ -247,8 +250,9 @@ class StallWatch:
     def _deserves_warning(self, part: Part) -> bool:
         """Return whether the part's stall is long enough to be shown to the user.
 
-        That is the case from half of its limit on. In a phase without a learned limit, it takes
-        twice the lower bound on all limits.
+        The stall must exceed half of the part's limit. In a phase without a learned limit, it must
+        exceed twice the lower bound on all limits. For a process that a signal has stopped, half of
+        `stalls.SHORTEST_S` is enough.
         """
         after_s = part.limit_s / 2 if part.limit_s < math.inf else 2 * self.limits.least_s
         return part.stall_s > after_s or part.stopped_s > stalls.SHORTEST_S / 2

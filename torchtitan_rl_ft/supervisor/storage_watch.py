@@ -39,8 +39,9 @@ QUIET_S = 1.0
 short pauses."""
 
 STALL_S = 20.0
-"""A test write that has not returned after this long counts as failed. That is shorter than the 30
-s for which a role may at least be silent, so the pause begins before a blocked role is killed."""
+"""A test write that has not returned after this long counts as failed. That is less than the time
+for which a role may send no heartbeat (by default at least 30 s), so the pause begins before a
+blocked role is killed."""
 
 
 class StorageWatch:
@@ -68,7 +69,8 @@ class StorageWatch:
 
     @property
     def env(self) -> dict[str, str]:
-        """The environment variable by which the job's processes find the board."""
+        """The environment variable by which the job's processes find the board, the shared folder
+        that announces pauses."""
         return {BOARD_ENV: str(self._board.path)}
 
     def start_job(self, start: Callable[[], int], notifier: Notifier) -> int:
@@ -109,8 +111,8 @@ class StorageWatch:
         why = storage_failure(error)
         if not why:
             return ""
-        # The start was refused with an error of our own, which may concern another file system.
-        # Wait only if the run folder itself fails.
+        # The start failed with one of this package's own errors, not an OSError, which may concern
+        # another file system. Wait only if the run folder itself fails.
         if not isinstance(error, OSError):
             return self._probe()
         # The run folder cannot be created on a read-only file system, so job.dump_folder is
@@ -121,7 +123,7 @@ class StorageWatch:
 
     def write_earlier_events(self) -> None:
         """Append to the event log the events that the run's previous job could not write, and left
-        on the board.
+        in shared memory (on the board).
 
         Raises OSError if the log cannot be read or written.
         """
@@ -196,8 +198,8 @@ class StorageWatch:
                 logger.warning("cannot watch the storage: %s", e)
 
     def _poll(self, events: EventSink) -> None:
-        """Look at the last test write and at the complaints, and then begin a pause, end it, or
-        give up."""
+        """Look at the last test write and at the storage errors that processes have posted, and
+        then begin a pause, end it, or give up."""
         assert self._state is not None
         # A stalled test write is timed in polls. Unlike the clock, their count stands still while
         # the supervisor itself is stopped.

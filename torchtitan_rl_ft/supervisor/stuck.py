@@ -41,7 +41,7 @@ class Stuck:
     node: str = ""
     """The name of their node in a cluster, or "" for this host."""
     locks_of: str = ""
-    """The role that cannot start again while they hold its locks and ports, or "" if there is none.
+    """The role that cannot start again while these processes hold its locks and ports, or "".
     """
 
     def __str__(self) -> str:
@@ -55,8 +55,8 @@ class Stuck:
 
 
 def record(run: RunFolder, stuck: Stuck) -> None:
-    """Store stuck processes of this host in the run folder, for `in_the_way`. A storage error is
-    ignored."""
+    """Record this host's unkillable processes in the run folder, for `in_the_way` to find. A
+    storage error is ignored."""
     name = f"{socket.gethostname()}.{stuck.processes[0].pid}"
     with unless_storage_fails():
         write_atomic(run.path / FOLDER_NAME / name, msgspec.json.encode(stuck))

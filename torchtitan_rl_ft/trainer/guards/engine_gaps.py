@@ -28,23 +28,26 @@ from torchtitan_rl_ft.trainer.losses.rows import INFERENCE_LOGPROB, OLD_LOGPROB,
 
 COLUMNS, CELLS = "engine gaps", 256
 WIDTH = 1 + 2 * CELLS
-"""The length of a rank's row: the limit on the mean gap, then each cell's sum of gaps, and then
-each cell's count of tokens."""
+"""The length of a rank's row in the guards' table: the limit on the mean log-prob gap, then each
+cell's sum of gaps, and then each cell's count of tokens. A cell collects the tokens of one engine,
+version and prompt group."""
 
 NO_LIMIT = 1e30
-"""A finite stand-in for an infinite limit, for a batch to which the trainers must not object."""
+"""A finite stand-in for an infinite limit on the log-prob gap, for a batch whose step must not be
+refused because of its gaps."""
 
 SPECIMENS, SUSPECTS = 16, 4
-"""An objection names at most `SUSPECTS` suspects, and sends at most `SPECIMENS` token sequences for
-each."""
+"""A refused step names at most `SUSPECTS` suspected engines, and sends rollout at most `SPECIMENS`
+token sequences of each to examine."""
 
 
 class Suspect(NamedTuple):
-    """A source whose tokens of one version have a suspiciously large gap."""
+    """An engine whose log-probs for one version differ suspiciously from the trainer's."""
 
     source: str
     cells: list[int]
-    """The cells that show the gap, in descending order of their mean gap."""
+    """The indices of the cells (the sums per prompt group) that show the gap, in descending order
+    of their mean gap."""
     fresh: bool
     """Whether the age of the weights cannot explain the gap. Either the tokens came from the
     trainer's current weights, or the gap is far beyond that of other engines' tokens of the same
@@ -52,7 +55,7 @@ class Suspect(NamedTuple):
 
 
 class EngineGaps:
-    """Measures the engines' gaps on one rank.
+    """Measures, on one rank, the gaps between the engines' log-probs and the trainer's.
 
     In each attempt, the trainer calls `begin`, then `record` for each micro-batch, and puts `row`
     into the guards' table. `objection` then reads the table that all ranks have filled.
@@ -65,12 +68,14 @@ class EngineGaps:
         self._key: object = None
         self._origins = Origins()
         self._cells: dict[tuple[str, int], list[int]] = {}
-        """The cells that belong to each pair of source and version."""
+        """For each pair of source (engine incarnation) and version, the indices of the table cells
+        that sum its gaps."""
         # For each span, these hold its first token's index in the batch, and its cell. A span is a
         # run of tokens from one source.
         self._starts = self._cell_of = np.zeros(0, np.int64)
         self._own = np.zeros((2, 0))
-        """For each span, this rank's sum of gaps (row 0) and its count of tokens (row 1)."""
+        """For each span of tokens from one engine, this rank's sum of gaps (row 0) and its count of
+        tokens (row 1)."""
         # For each cell, these hold the sum of gaps and the count of tokens over all ranks of all
         # groups.
         self._sums = self._tokens = np.zeros(CELLS)
@@ -101,14 +106,14 @@ class EngineGaps:
         self._order = np.argsort(self._starts)
 
     def _assign_cells(self, spans: list[Span]) -> None:
-        """Divide the cells evenly among the pairs of source and version, and give each span its
-        prompt group's cell."""
+        """Divide the table's cells evenly among the pairs of engine and version, and assign each
+        span of tokens to its prompt group's cell."""
         group_numbers: dict[tuple[str, int], dict[int, int]] = defaultdict(dict)
         for span in spans:
             numbers = group_numbers[span.source, span.version]
             numbers.setdefault(span.group_id, len(numbers))
-        # Each pair gets this many cells. If it has more prompt groups than that, several share a
-        # cell.
+        # Each pair of source and version gets this many cells. If it has more prompt groups than
+        # that, several groups share a cell.
         each = max(1, CELLS // max(1, len(group_numbers)))
         keys = list(group_numbers)[:CELLS]
         self._cells = {key: list(range(i * each, (i + 1) * each)) for i, key in enumerate(keys)}
@@ -152,7 +157,7 @@ class EngineGaps:
 
     def objection(self, columns: Mapping[str, np.ndarray]) -> str:
         """Find the `suspects` in the table of all ranks. Return why the step must be refused until
-        they are tested, or "" if there are none."""
+        those engines are tested, or "" if there are none."""
         rows = columns[COLUMNS].reshape(-1, WIDTH)
         self._sums, self._tokens = rows[:, 1:].sum(axis=0).reshape(2, CELLS)
         self.suspects = list(self._find(float(rows[:, 0].max())))[:SUSPECTS]
@@ -169,8 +174,8 @@ class EngineGaps:
         return {f"logprob_diff/engine/{name}": self._gap(c) for name, c in by_engine.items()}
 
     def specimens(self, batch: SealedBatch) -> list[Specimen]:
-        """Return token sequences from the suspects' worst cells, with the engines' log-probs, for
-        rollout to examine."""
+        """Return token sequences from the suspected engines' prompt groups with the largest gaps,
+        with the engines' log-probs, for rollout to examine."""
         found, arrays = [], batch.arrays
         for source, cells, fresh in self.suspects:
             own = []
@@ -189,12 +194,12 @@ class EngineGaps:
         return found
 
     def _find(self, limit: float) -> Iterator[Suspect]:
-        """Yield the sources whose gap exceeds both `limit` and a multiple of the best peer's gap
-        for the same version.
+        """Yield the engines whose log-prob gap exceeds both `limit` and a multiple of the best
+        peer's gap for the same version.
 
-        Tokens from the current weights are judged per cell and as a whole. Tokens from older
-        weights have a gap even on a healthy engine, so they are judged only as a whole, and by a
-        higher limit.
+        Tokens from the current weights are judged per cell (prompt group) and as a whole. Tokens
+        from older weights have a gap even on a healthy engine, so they are judged only as a whole,
+        and by a higher limit.
         """
         filled = self._filled()
         for (source, version), cells in filled.items():
@@ -223,7 +228,7 @@ class EngineGaps:
 
     def _exceeds(self, cells: list[int], limit: float, peer_bar: float) -> bool:
         """Return whether the mean gap of `cells` exceeds both `peer_bar` and `limit`, which is
-        raised for few tokens."""
+        raised if the cells have few tokens, because their mean then scatters more."""
         return self._gap(cells) > max(peer_bar, allowed_gap(limit, self._tokens[cells].sum()))
 
     def _filled(self) -> dict[tuple[str, int], list[int]]:
