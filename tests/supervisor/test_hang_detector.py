@@ -308,9 +308,10 @@ def test_a_wait_does_not_excuse_the_next_phase(tmp_path):
 
 SUSPENDED = """
 import os, pathlib, signal, sys, time
+from torchtitan_rl_ft.liveness import phase_limits
 from torchtitan_rl_ft.liveness.phase_limits import PhaseLimits
 from torchtitan_rl_ft.trainer.process import heartbeat
-heartbeat.GUARD_MARGIN_S = 0
+phase_limits.GUARD_MARGIN_S = 0
 heartbeat.begin(pathlib.Path(sys.argv[1]))
 heartbeat.arm(PhaseLimits(default_s=600, silence_s=1, configured_s={}, waiting_s={}))
 time.sleep(1.5)

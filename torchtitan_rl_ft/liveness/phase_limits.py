@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
@@ -21,15 +21,25 @@ WAIT_MARGIN_S = 60.0
 
 UNLIMITED = float("inf")
 
+GUARD_FACTOR = 1.5
+GUARD_MARGIN_S = 15.0
+
+
+def guard_limit_s(limit_s: float) -> float:
+    """Return the time after which a rank ends itself if nobody has killed it at `limit_s`."""
+    return limit_s * GUARD_FACTOR + GUARD_MARGIN_S
+
 
 @dataclass(frozen=True)
 class PhaseLimits:
-    """Time limits by phase. The precedence is: configured, waiting, `default_s`."""
+    """Time limits by phase. The precedence is: configured, waiting, lifted, `default_s`."""
 
     default_s: float
     silence_s: float  # the limit without a heartbeat, in any phase
     waiting_s: Mapping[str, float] = field(default_factory=dict)
     configured_s: Mapping[str, float] = field(default_factory=dict)
+    lifted: Collection[str] = ()
+    """The phases that may exceed `default_s`, up to the time at which a rank ends itself."""
 
     def of(self, key: str) -> tuple[float, str]:
         """The limit for `key`, and its origin."""
@@ -38,6 +48,8 @@ class PhaseLimits:
             return self.configured_s[key], "configured"
         if phase in self.waiting_s:
             return self.waiting_s[phase], "of a wait"
+        if phase in self.lifted:
+            return guard_limit_s(self.default_s), "recovery.calc_ft_timeouts"
         return self.default_s, "recovery.phase_timeout_s"
 
 

@@ -129,7 +129,8 @@ def _identity(record: PhaseRecord, node: str) -> dict[str, Any]:
 
 def phases_of(resolved: Resolved) -> list[dict[str, Any]]:
     """The phases of all watched processes."""
-    limits, learned_s = job_limits(resolved), Learned.read(resolved).limits_s
+    learned = Learned.read(resolved)
+    limits, learned_s = job_limits(resolved, learned.finished), learned.limits_s
     found = []
     for record, node in _watched(resolved.run_folder):
         limit_s, origin = limits.of(record.key)

@@ -27,7 +27,7 @@ from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.log import EventSink
 from torchtitan_rl_ft.files import write_atomic
 from torchtitan_rl_ft.host import process
-from torchtitan_rl_ft.liveness.phase_file import PhaseRecord, all_records
+from torchtitan_rl_ft.liveness.phase_file import FIRST, TRAINER_PHASES, PhaseRecord, all_records
 from torchtitan_rl_ft.liveness.phase_limits import Overdue, judge
 from torchtitan_rl_ft.liveness.pulse import FOR_OTHERS
 from torchtitan_rl_ft.liveness.stalls import IDLE_PHASES, Part, StallLimits
@@ -49,6 +49,7 @@ class Learned(msgspec.Struct):
     longest_s: dict[str, float] = {}  # the longest stall of each phase
     limits_s: dict[str, float] = {}
     step_s: float = 0.0
+    finished: list[str] = []  # the phases that a trainer rank has finished
 
     @classmethod
     def read(cls, resolved: Resolved) -> Learned:
@@ -83,6 +84,9 @@ class HangDetector:
         self._stored = Learned.read(resolved)
         earlier = self._stored if resolved.sections.recovery.calc_ft_timeouts else Learned({})
         self._watch = StallWatch(events, self._call, StallLimits(earlier.longest_s, earlier.step_s))
+        self._finished: set[str] = set()
+        # A file of an earlier release names the finished phases only in `longest_s`.
+        self._note_finished([*earlier.finished, *earlier.longest_s])
 
     async def run(self) -> None:
         """Poll until cancelled."""
@@ -100,6 +104,8 @@ class HangDetector:
                 own = () if record.rank.isdigit() else (record.host, str(record.pid))
                 parts[record.name, *own].append(record)
                 step = max(step, record.step or 0) if record.settled else step
+                if record.rank.isdigit():
+                    self._note_finished(record.counts)
         await self._watch.look({k: self._with_excuse(v) for k, v in parts.items()}, step, passed_s)
         for part in sorted(self._watch.parts.values(), key=lambda p: -p.stall_s):
             guilty, late = self._verdict(part)
@@ -110,6 +116,13 @@ class HangDetector:
                 break  # the others may have been waiting for this one
         if parts and self._only is None:
             self._store()
+
+    def _note_finished(self, keys: Iterable[str]) -> None:
+        """Record that a rank has finished these phases, which can lift their fixed limits."""
+        phases = {key.removeprefix(FIRST) for key in keys}.intersection(TRAINER_PHASES)
+        if not phases <= self._finished:
+            self._finished |= phases
+            self._limits = job_limits(self._job, frozenset(self._finished))
 
     def _verdict(self, part: Part) -> tuple[list[PhaseRecord], Overdue | None]:
         for observed in sorted(part.seen, key=lambda o: -o.silent_s):
@@ -144,6 +157,7 @@ class HangDetector:
             {phase: limits.longest_s.get(phase, 0.0) for phase in phases},
             {phase: round(limits.of(phase), 0) for phase in phases},
             round(limits.usual_step_s, 0),
+            sorted(self._finished),
         )
         if learned != self._stored:
             self._stored = learned

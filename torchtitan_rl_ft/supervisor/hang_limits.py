@@ -88,10 +88,16 @@ def allowed_for_engine_s(task: EngineTask, set_keys: Collection[str]) -> float:
     return math.inf if any(key in set_keys for key in task.value) else 0.0
 
 
-def job_limits(resolved: Resolved) -> PhaseLimits:
-    """Return the fixed limits of the job's roles, which hold beside the learned ones."""
+def job_limits(resolved: Resolved, finished: Collection[str] = ()) -> PhaseLimits:
+    """Return the fixed limits of the job's roles, which hold beside the learned ones.
+
+    `finished` are the phases that a trainer rank of the run has finished. With
+    `recovery.calc_ft_timeouts`, they may take longer than `recovery.phase_timeout_s`.
+    """
     recovery, groups = resolved.sections.recovery, resolved.sections.fault_tolerance
     limits = limits_of(recovery, groups)
+    if recovery.calc_ft_timeouts:
+        limits = dataclasses.replace(limits, lifted=finished)
     if resolved.is_set("recovery.rank_silence_timeout_s"):
         return limits
     # A silent process must be replaced before the processes that wait for it give up.

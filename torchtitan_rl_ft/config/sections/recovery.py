@@ -166,7 +166,8 @@ class RecoverySection:
 
     calc_ft_timeouts: Annotated[bool, Needs("recovery.enable_ft_package")] = False
     """Start with the limits that the run's last job has learned (docs/reference/hangs.md), and use
-    learned limits even if phase_timeout_s or a collective's timeout is set."""
+    learned limits even if phase_timeout_s or a collective's timeout is set. A phase that a rank has
+    finished before may then last 1.5 times phase_timeout_s, plus 15 s, without progress."""
 
     phase_timeouts: Annotated[list[str], Needs("recovery.enable_ft_package")] = field(
         default_factory=list

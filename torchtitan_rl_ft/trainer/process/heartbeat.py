@@ -16,14 +16,10 @@ from pathlib import Path
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.liveness import pulse
 from torchtitan_rl_ft.liveness.phase_file import PhaseFile
-from torchtitan_rl_ft.liveness.phase_limits import PhaseLimits
+from torchtitan_rl_ft.liveness.phase_limits import PhaseLimits, guard_limit_s
 from torchtitan_rl_ft.liveness.regroup import GENERATION_ENV
 from torchtitan_rl_ft.run_folder import REPLICA_ENV, RUN_ENV, STANDBY_ENV, RunFolder, is_supervised
 from torchtitan_rl_ft.storage import pause
-
-GUARD_FACTOR = 1.5
-GUARD_MARGIN_S = 15.0
-"""A rank ends itself after limit * GUARD_FACTOR + GUARD_MARGIN_S, well after the supervisor."""
 
 _heartbeat: Heartbeat | None = None
 
@@ -80,11 +76,11 @@ class Heartbeat(threading.Thread):
         # If a held GIL keeps this call from being repeated, it dumps all stacks and exits with 1.
         # Its timer also runs while the whole job is suspended, unlike a supervisor's.
         if not is_supervised():
-            silence_s = limits.silence_s * GUARD_FACTOR + GUARD_MARGIN_S
+            silence_s = guard_limit_s(limits.silence_s)
             faulthandler.dump_traceback_later(silence_s, exit=True, file=pulse.STDERR_FD)
         key, seconds = self.file.now()
         limit_s, _ = limits.of(key)
-        if seconds > limit_s * GUARD_FACTOR + GUARD_MARGIN_S:
+        if seconds > guard_limit_s(limit_s):
             print(
                 f"torchtitan: error: no progress for {seconds:.0f} s in phase {key} (limit "
                 f"{limit_s:g} s), and no supervisor has killed this rank; exiting",
