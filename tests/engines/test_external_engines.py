@@ -23,6 +23,7 @@ from torchtitan_rl_ft.engines.pool import PoolFailed
 from torchtitan_rl_ft.engines.records import EngineRecords
 from torchtitan_rl_ft.engines.scaling import ScaleRefused
 from torchtitan_rl_ft.engines.start_failures import may_pass
+from torchtitan_rl_ft.engines.verdict import Health, HealthLimits
 from torchtitan_rl_ft.host.ports import HOST, free_ports
 from torchtitan_rl_ft.platform.sglang_server import ADMIN_KEY_ENV
 from torchtitan_rl_ft.supervisor.restarts import ParkingTimes
@@ -134,6 +135,36 @@ async def test_an_engine_restarted_between_two_looks_does_not_serve_its_own_weig
         samples = await pool.generate(timeout_s=30.0)
         assert {s.min_version for s in samples} == {1}
         assert "retired" in pool.moves_of("external-0")
+
+
+@pytest.mark.parametrize(
+    ("chunk_tokens", "busy_s", "health"),
+    [
+        (2048, 300.0, Health.BUSY),
+        (2048, 0.0, Health.DEAD),  # its time without a token is used up
+        (2, 300.0, Health.DEAD),  # the two probes explain these tokens
+        (0, 300.0, Health.DEAD),
+    ],
+)
+async def test_a_silent_external_is_spared_while_it_prefills(
+    tmp_path, model, owners, chunk_tokens, busy_s, health
+):
+    owner = owners[0]
+    owner.start()
+    async with open_pool(tmp_path, model, engines=0, external_urls=[owner.url]) as pool:
+        await pool.publish(0)
+        engine, prober = pool.service.pool.slots[0].engine, pool.service.pool._shared.prober
+        prober.judge_by(HealthLimits(600.0, 600.0, timeout_s=2.0, busy_s=busy_s))
+        await pool.fault(0, probe_hang=True, prefills_chunks=chunk_tokens)
+        verdict = await prober.check(engine)
+        assert verdict.health is health
+        if health is Health.BUSY:
+            assert "prefilled 2048 tokens" in verdict.reason
+            await pool.fault(0, probe_hang=False)
+            await pool.until(lambda: pool.states() == ["serving"])
+            assert "retired" not in pool.moves_of("external-0")
+        else:
+            await pool.until(lambda: "retired" in pool.moves_of("external-0"))
 
 
 async def test_externals_are_left_running_and_unpaused(

@@ -11,6 +11,7 @@ Faults are set by `POST /fault {name: value}` or, from the start, by FAKE_SGLANG
     probe_hang        a probe is never answered
     probe_id=ID       a probe gets the answer of another request
     prefill_s=S       the worker computes for S seconds before the first token of each answer
+    prefills_chunks=N each answer of /v1/loads counts N more prefilled tokens
     token_s=S         seconds per generated token
     child_dead        the worker is killed, now
     freeze            the worker is stopped, now
@@ -99,6 +100,7 @@ class FakeEngine(Generation):
 
     async def loads(self, request: web.Request) -> web.Response:
         """What the worker published last."""
+        self.prefilled += self.faults.get("prefills_chunks", 0)
         rank = {
             "timestamp": self.worker.published_s,
             "total_prefill_uncached_tokens": self.prefilled,

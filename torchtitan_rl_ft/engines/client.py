@@ -225,6 +225,16 @@ class EngineClient:
         if answered_rid != rid:
             raise AnswerInvalid(f"{self.name}: probe {rid} got the answer of {answered_rid}")
 
+    async def prefilled_tokens(self, timeout_s: float) -> int:
+        """Return how many prompt tokens the engine has computed since its start, over all ranks.
+
+        The scheduler publishes this count after each chunk of a prefill, and the server reads it
+        without asking the scheduler. So the answer comes even while a probe has to wait.
+        """
+        answer = await self._json("GET", "/v1/loads?include=core", timeout_s=timeout_s)
+        with self._parsing("prefilled tokens"):
+            return sum(int(rank["total_prefill_uncached_tokens"]) for rank in answer["loads"])
+
     # Weights ------------------------------------------------------------------------------
 
     async def pause(self, mode: str, timeout_s: float) -> None:

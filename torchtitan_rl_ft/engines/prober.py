@@ -10,7 +10,8 @@ An engine's life cycle, from probe to kill:
    it gets no new requests.
 3. Decide. If all probes fail, the check asks the stall watch what the engine's processes are
    doing (pulses.py). `verdict.computes` and `verdict.conclude` spare an engine that is still
-   computing, and it is checked again. An external engine shows no processes, and is not spared.
+   computing, and it is checked again. An external engine shows no processes, so it is spared
+   only while it reports that it prefills (`verdict.prefills`).
 4. Mark. `Engine.mark_dead` stores the reason, and `Prober.watch` returns it.
 5. Kill. `Incarnation._retire` takes the engine out of routing and kills its processes
    (process.py). An external engine is only taken out of routing (external.py).
@@ -31,9 +32,10 @@ from dataclasses import replace
 from typing import Any
 
 from torchtitan_rl_ft.concurrency.tasks import wait_up_to
-from torchtitan_rl_ft.engines.client import EngineRefused, EngineTimeout
+from torchtitan_rl_ft.engines.client import EngineRefused, EngineTimeout, EngineUnreachable
 from torchtitan_rl_ft.engines.engine import Engine
 from torchtitan_rl_ft.engines.pulses import EnginePulses, positions
+from torchtitan_rl_ft.engines.samples import AnswerInvalid
 from torchtitan_rl_ft.engines.verdict import (
     PROBED,
     Health,
@@ -43,6 +45,7 @@ from torchtitan_rl_ft.engines.verdict import (
     computes,
     conclude,
     judge,
+    prefills,
 )
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.log import EventSink
@@ -57,6 +60,13 @@ another request may still arrive in this time, and prove that the engine is aliv
 QUEUE_FULL = "queue is full"
 """The text with which SGLang refuses a request for lack of room. Only a running scheduler sends it,
 so this refusal is a sign of life."""
+
+FIRST_COUNT_S = 2.0
+"""How long a check waits, at most, before it reads an external engine's count of prefilled tokens.
+A healthy engine answers its probe sooner, and so gets no second request."""
+
+LAST_COUNT_S = 5.0
+"""How long the second reading of that count may take, after all probes have failed."""
 
 
 class Prober:
@@ -174,12 +184,15 @@ class _Check:
         self._engine, self._limits, self._pulses = engine, limits, pulses
         self._began = clock.now()
         self._probes: list[asyncio.Task[str]] = []
+        self._first_count: int | None = None
+        """An external engine's count of prefilled tokens early in the check, once it is known."""
 
     async def run(self) -> HealthVerdict:
         """Send probes until the engine shows a sign of life or all have failed, and return the
         verdict."""
         self._engine.progressed.clear()
         progress = asyncio.create_task(self._engine.progressed.wait())
+        counting = asyncio.create_task(self._read_first_count())
         try:
             for number in range(1, self._limits.failures + 1):
                 if number == self._limits.failures:
@@ -192,7 +205,7 @@ class _Check:
                 self._engine.suspect(self._failures()[-1])
             return await self._conclude(progress)
         finally:
-            for task in (progress, *self._probes):
+            for task in (progress, counting, *self._probes):
                 task.cancel()
 
     async def _probe(self, progress: asyncio.Task[Any], until: float) -> str | None:
@@ -249,17 +262,38 @@ class _Check:
             return "probe answered"
         return "tokens came while it was probed" if progress.done() else ""
 
+    async def _read_first_count(self) -> None:
+        """Note how many tokens an external engine has prefilled, for `_prefilling` to compare."""
+        if self._engine.plan.external_url is not None:
+            await asyncio.sleep(min(FIRST_COUNT_S, self._limits.timeout_s / 4))
+            self._first_count = await self._count(self._limits.timeout_s)
+
+    async def _prefilling(self) -> str:
+        """Describe what an external engine has prefilled during the check, or return ""."""
+        if self._first_count is None:
+            return ""
+        last_count = await self._count(min(LAST_COUNT_S, self._limits.timeout_s))
+        return prefills(self._first_count, last_count, len(self._probes))
+
+    async def _count(self, limit_s: float) -> int | None:
+        """Return the engine's count of prefilled tokens, or None if it does not report one."""
+        try:
+            return await self._engine.client.prefilled_tokens(limit_s)
+        except (EngineUnreachable, EngineRefused, AnswerInvalid):
+            return None
+
     async def _conclude(self, progress: asyncio.Task[Any]) -> HealthVerdict:
         """Decide whether an engine that has failed all probes is busy or dead, with the stall
         watch's help."""
         check_s = clock.now() - self._began
         readings = await self._pulses.read(self._engine)
         watched = await self._pulses.watched(self._engine, readings)
-        # A long prefill may have ended during those two waits.
+        prefilling = await self._prefilling()
+        # A long prefill may have ended during those waits.
         if sign := self._sign_of_life(progress):
             return HealthVerdict(Health.ALIVE, sign)
         silent_s = clock.now() - self._engine.history.progress_mono_s
         overdue = silent_s >= self._limits.pass_s
-        computing = computes(readings, watched, check_s, pass_overdue=overdue)
+        computing = prefilling or computes(readings, watched, check_s, pass_overdue=overdue)
         verdict = conclude(self._failures(), silent_s, computing, self._limits)
         return replace(verdict, reason="; ".join([verdict.reason, *positions(readings)]))

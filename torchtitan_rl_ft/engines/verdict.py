@@ -19,7 +19,8 @@ An engine that should be generating is judged in three stages:
    which share the deadline `timeout_s`. One answer, or one token of any request, proves life.
 3. Computation (`computes`, `conclude`). If all probes fail, the engine is dead, unless the stall
    watch shows that it is still computing. It may then go `busy_s` without a token, or only
-   `pass_s` if its scheduler does nothing but keep a core busy.
+   `pass_s` if its scheduler does nothing but keep a core busy. The watch cannot see an external
+   engine, which counts as computing while its count of prefilled tokens grows (`prefills`).
 
 With the default limits, the stall watch (pulses.py) finds a hang before these stages do.
 """
@@ -186,7 +187,7 @@ def conclude(
     Args:
         failures: The error of each probe.
         silent_s: The time since the engine's last sign of life.
-        computing: The result of `computes`, which is empty if the engine does not compute.
+        computing: The result of `computes` or `prefills`. It is empty if the engine does no work.
         limits: Its `busy_s` bounds how long computing excuses the silence.
     """
     plural = "s" if len(failures) != 1 else ""
@@ -195,6 +196,21 @@ def conclude(
     if computing and silent_s < limits.busy_s:
         return HealthVerdict(Health.BUSY, f"{failed}; {computing}")
     return HealthVerdict(Health.DEAD, f"no token progress for {silent_s:.3g} s, {failed}")
+
+
+def prefills(before: int | None, after: int | None, probes: int) -> str:
+    """Describe the prefill that explains why an external engine has answered no probe, or
+    return "".
+
+    Args:
+        before: The engine's count of prefilled tokens early in the check, or None if unknown.
+        after: The same count at the end of the check.
+        probes: The number of probes in the check. Each can add one token to the count, even in an
+            engine whose answers never arrive.
+    """
+    if before is None or after is None or after - before <= probes:
+        return ""
+    return f"it has prefilled {after - before} tokens meanwhile"
 
 
 def schedulers_in_batch(readings: Readings) -> list[str]:
