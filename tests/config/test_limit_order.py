@@ -9,8 +9,9 @@ from torchtitan_rl_ft.config.derived.session_identity import frozen
 from torchtitan_rl_ft.config.loading.conditional_defaults import defaults_in
 from torchtitan_rl_ft.config.loading.limit_order import PHASE, PHASES, SILENCE, SUM
 from torchtitan_rl_ft.config.markers import Case
+from torchtitan_rl_ft.preflight.checks import all_warnings
 from torchtitan_rl_ft.preflight.rules.job import CheckedJob, Machine
-from torchtitan_rl_ft.preflight.rules.replica_groups import timeouts
+from torchtitan_rl_ft.preflight.rules.replica_groups import timeouts, warnings
 from torchtitan_rl_ft.supervisor.hang_limits import job_limits
 
 ROOT = Path(__file__).parents[2]
@@ -30,7 +31,9 @@ def job(words=""):
 
 
 def problems(resolved):
-    return list(timeouts(CheckedJob(resolved, Machine())))
+    """What the rules on time limits refuse, or warn of."""
+    checked = CheckedJob(resolved, Machine())
+    return [*timeouts(checked), *warnings(checked)]
 
 
 @pytest.mark.parametrize("words", ["", "--data.path rows.jsonl", "--model.hf_assets_path ."])
@@ -92,9 +95,14 @@ def test_an_unset_limit_follows_a_set_one(words, key, value):
         (f'--{SUM} 30000 {PER_PHASE} ["first_reduce=20"]', "a healthy group is killed"),
         (f"--{SILENCE} 90 --{QUORUM} 60", "healthy trainers give up"),
         (f"--{SILENCE} 90 --recovery.batch_wait_timeout_s 60", "healthy trainers give up"),
-        (f"--{SILENCE} 0.5", "between two heartbeats"),
     ],
 )
-def test_an_order_that_would_end_a_healthy_role_is_refused(words, text):
-    (problem,) = problems(job(words))
-    assert text in problem
+def test_an_order_that_would_end_a_healthy_role_gets_a_warning(words, text):
+    checked = CheckedJob(job(words), Machine())
+    assert not list(timeouts(checked))
+    assert sum(text in warning for warning in all_warnings(checked)) == 1
+
+
+def test_a_limit_below_one_heartbeat_is_refused():
+    (problem,) = timeouts(CheckedJob(job(f"--{SILENCE} 0.5"), Machine()))
+    assert "between two heartbeats" in problem

@@ -130,4 +130,4 @@ def all_problems(job: CheckedJob) -> list[str]:
 
 def all_warnings(job: CheckedJob) -> list[str]:
     modules = (suspicious, optimizing, unused_keys, evaluation, cluster, environment, model, lora)
-    return [w for rules in modules for w in rules.warnings(job)]
+    return [w for rules in (*modules, replica_groups) for w in rules.warnings(job)]

@@ -89,14 +89,24 @@ def timeouts(job: CheckedJob) -> Iterator[str]:
     join = list(shorter(f"{FT}.join_timeout_ms", why, quorum))
     yield from join or shorter(heartbeat, why, quorum)
     get, reported = job.resolved.get, set()
-    hangs = limit_order.hang_orders(get, job.resolved.is_set(limit_order.SILENCE))
-    for first, then, why in (*limit_order.collective_orders(get), *hangs):
+    for first, then, why in limit_order.collective_orders(get):
         if first not in reported and 0 < seconds(then) <= seconds(first):
             reported.add(first)
             yield from shorter(first, why, then)
     for path in (limit_order.SILENCE, limit_order.PHASE):
         if 0 < seconds(path) <= BEAT_S:
             yield job.broken(f"{path} must exceed the {BEAT_S:g} s between two heartbeats", path)
+
+
+def warnings(job: CheckedJob) -> Iterator[str]:
+    """Warn of time limits whose order makes a hang cost a healthy role a restart too.
+
+    Such a job is not refused, because its results are right, and the first release ran it.
+    """
+    get = job.resolved.get
+    for first, then, why in limit_order.hang_orders(get, job.resolved.is_set(limit_order.SILENCE)):
+        if 0 < limit_order.seconds(get, then) <= limit_order.seconds(get, first):
+            yield job.broken(f"{first} should be shorter than {then}, {why}", first, then)
 
 
 def semi_sync(job: CheckedJob) -> Iterator[str]:
