@@ -56,7 +56,6 @@ NEEDS_OTHER_MACHINES = {
     "`check` estimates generation by": "Only jobs on GPUs are planned by their step time.",
     "A transfer of weights is divided": "It takes a node with more than two network devices.",
     "For an engine with `--attn-dp-size`": "Only engines on GPUs get graphs and a fraction.",
-    "An external engine is judged": "It takes an engine that prefills for minutes, on GPUs.",
     "Repeated errors are counted": "It takes a node whose hardware computes wrongly.",
     "A gradient within": "It takes a GPU that computes wrongly.",
     "Short samples now fill a GPU's": "Micro-batches on a CPU are unchanged.",
@@ -76,6 +75,7 @@ NOT_PINNED = {
     "The last upload to a mirror": "It takes an upload of over 15 minutes.",
     "`/health?strict` answers 503": "It takes a real job that waits 15 s for its service.",
     "A job takes no code from a mirror": "It takes a mirror with episodes between two turns.",
-    "`recovery.calc_ft_timeouts` stores": "By default, it takes a micro-batch of 10 minutes.",
+    "`recovery.calc_ft_timeouts` stores": "tests/supervisor/test_lifted_limits.py has the limits.",
+    "An external engine is judged": "tests/engines/test_external_engines.py has the long prefill.",
     "A part that keeps failing without": "By default, it takes failures 10 minutes apart.",
 }
