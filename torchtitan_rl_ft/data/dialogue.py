@@ -97,8 +97,8 @@ class ChatFormat:
         if tools or any("tool_calls" in m for m in messages):
             self._check_calls(style.template, bool(tools))
         # If the messages end with an assistant's message, the reply normally continues it. But
-        # agents and verifiers environments follow OpenAI's API, where the reply is a new message.
-        # With those two adapters, only an assistant's message from the data is continued.
+        # the adapters "agent" and "verifiers" follow OpenAI's API, where the reply is a new
+        # message. With them, only an assistant's message from the data is continued.
         new_turn = False
         if messages and self._limits.adapter in ("agent", "verifiers"):
             new_turn = messages[-1]["role"] == "assistant" and messages[-1] not in own[-1:]

@@ -121,8 +121,8 @@ class Replicas:
         self._trusts_rehearsals = True
 
     def attaches(self, uuid: str) -> None:
-        """Record a member that has no state yet, and forget those that the ledger no longer
-        lists."""
+        """Record a member that has not loaded its training state yet, and forget those that the
+        ledger no longer lists."""
         for by_uuid in (self._idle_with, self._dropped):
             for gone in [u for u in by_uuid if u not in self._members]:
                 del by_uuid[gone]

@@ -68,7 +68,8 @@ class Rules:
 
 @dataclass(frozen=True)
 class Waiting:
-    """A prompt group that has room reserved in a future batch, and is not sealed yet."""
+    """A prompt group, finished or not, that has room reserved in a future batch but is not part of
+    one yet."""
 
     group_id: int
     policy_step: int

@@ -6,7 +6,11 @@ another batch, step or history, or a group that abstains makes the sum wrong for
 groups refuse the commit. The vector also carries the loss and the metrics, so that all groups see
 the same numbers. Its sections are:
 
-    | Entry | Stat | one count per sample | log-probs, for train dumps | the guards' table |
+* the fields of `Entry`, which identify the step and hold its loss;
+* the sums of the loss's statistics (`Stat`);
+* one count per sample;
+* the log-probs, if the job writes train dumps;
+* the results that the guards against wrong gradients compare between groups.
 """
 
 from __future__ import annotations
