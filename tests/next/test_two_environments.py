@@ -5,6 +5,7 @@ import os
 import subprocess
 import sys
 
+import httpx
 import pytest
 from external_server import ADMIN_KEY, external_server
 from family_job import STEPS, assert_served, train_with_a_kill
@@ -12,7 +13,6 @@ from image_job import ImageJob, assert_saw_the_same_images, write_job
 from moe_models import make_moe
 from policies import tiny_model
 from serving_role import serving_role
-from wrapped_models import make_wrapped
 
 from torchtitan_rl_ft.engines.external import EXTERNAL_KEY_ENV
 from torchtitan_rl_ft.events.log import Kind
@@ -38,6 +38,15 @@ def doctor(*keys):
 
 def causes(role, kind):
     return [event["cause"] for event in role.events(kind)]
+
+
+def seeded_sample(url):
+    """The log-probs and the tokens."""
+    sampling = {"max_new_tokens": 16, "ignore_eos": True, "sampling_seed": 7}
+    body = {"input_ids": [3, 4, 5], "sampling_params": sampling, "return_logprob": True}
+    answer = httpx.post(f"{url}/generate", json=body, timeout=60, trust_env=False).json()
+    logprobs, tokens, _ = zip(*answer["meta_info"]["output_token_logprobs"], strict=True)
+    return logprobs, tokens
 
 
 def test_doctor_names_the_version_of_the_interpreter(python):
@@ -77,20 +86,16 @@ def test_engines_of_both_releases_get_exact_proofs_and_agree(tmp_path, python):
         found = doctor(f"--rollout.external_urls={server.url}")
         assert f"ok     external    sglang {NEXT.sglang}: {server.url}" in found
 
-        own_sample = {}
-        for turn in range(20):
-            [sample] = role.generate(f"turn-{turn}", input_ids=[3, 4, 5], n=1, seeds=[7])
-            own_sample.setdefault(sample["engine"], sample)
-        own, external = own_sample.values()
-        assert own["output_ids"] == external["output_ids"]
-        assert own["logprobs"] == pytest.approx(external["logprobs"], abs=1e-5)
+        own, external = (seeded_sample(engine["url"]) for engine in role.engines())
+        assert own[1] == external[1] and own[0] == pytest.approx(external[0], abs=1e-5)
 
 
 def test_a_witness_of_the_other_release_serves_with_a_warning(tmp_path, python):
-    model = make_wrapped(tmp_path / "model", "gemma3")
+    model = tiny_model(tmp_path / "model")
+    keys = {"engines": 1, "engine_args": ["--cpu-offload-gb=0"]}  # which rules out an exact proof
     with (
         external_server(tmp_path / "external", model, python=python) as server,
-        serving_role(tmp_path, model=model, engines=1, external_urls=[server.url]) as role,
+        serving_role(tmp_path, model=model, external_urls=[server.url], **keys) as role,
     ):
         role.until(lambda: role.states() == ["stale", "stale"], 300)
         assert role.publish(1)["installed"] == [0, 1]
