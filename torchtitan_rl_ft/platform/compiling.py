@@ -29,8 +29,8 @@ _LENGTHS = (
     r".*(kv|q)_(num_blocks|indices)$:2",
     r".*(kv|q)_indices$:3",
     r".*\.(mask_mod|rule)\..*cell_contents$:0",
-    # Losses
-    r"L\['(pred|labels)'\]:1",
+    # The arguments of the losses that TorchTitan compiles (policy_loss.py and recorder.py)
+    r"L\['(logits_BAV|labels_BAC|pred|labels)'\]:1",
     # What these inputs are views of
     r"(?!L\['self'\]).*\._base$",
 )
