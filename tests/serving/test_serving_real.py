@@ -128,7 +128,7 @@ def test_an_answer_ends_with_the_end_token(real_serving: ServingRole) -> None:
 def test_bad_requests_name_what_is_wrong(real_serving: ServingRole) -> None:
     cases = [
         ({"input_ids": [3, 99]}, "the model's vocabulary is 0..15"),
-        ({"input_ids": [3] * 600}, "longer than the model's context length"),
+        ({"input_ids": [3] * 600}, "model's (maximum )?context length"),
         ({"sampling": {"no_such": 1}}, "unknown field `no_such`"),
         ({"sampling": {"n": 2}}, "set by n and seeds"),
         ({"seeds": [1]}, "1 seeds for 2 samples"),
@@ -297,9 +297,15 @@ def long(seed: int) -> GenerateRequest:
     return GenerateRequest(f"r{seed}", [3, 4], 1, LONG, [seed], 60.0)
 
 
+class StandInEngine(SimpleNamespace):
+    """The balancer keeps engines as weak keys, which a plain SimpleNamespace cannot be."""
+
+    __eq__, __hash__ = object.__eq__, object.__hash__
+
+
 def router_of_one(client: EngineClient, version: int, told: Callable[[], None]) -> Router:
     """A router that knows one engine, which serves whatever happens. `told`: it told tokens."""
-    engine = SimpleNamespace(
+    engine = StandInEngine(
         slot=0,
         name=client.name,
         source=f"{client.name}@1",
