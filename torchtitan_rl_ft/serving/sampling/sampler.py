@@ -155,7 +155,9 @@ class Sampler:
                 "engines, or through the gateway"
             )
         if min(ids[score_from - 1 :]) < 0:
-            raise RequestRejected("the last image needs a text token after it, before score_from")
+            raise RequestRejected(
+                "the last image needs a token of text after it, before score_from"
+            )
         if vision.square and any(image.rows != image.columns for image in images):
             raise RequestRejected("input_ids has an image whose grid the model needs to be square")
         return lambda: ImageFiles(self._shared.folder.images, (image.digest for image in images))
