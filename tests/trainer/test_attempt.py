@@ -74,6 +74,19 @@ def test_torchft_hears_why_a_step_is_refused():
     assert together(trainer)[0].cause == str(trainer.group.error) != ""
 
 
+def test_only_an_error_between_groups_counts_as_a_failed_collective():
+    """A quorum gets one flight record, which a failed check must not use up."""
+    trainer = Trainer(None)
+    trainer.poisoned = {0}
+    (refused,) = together(trainer)
+    assert "not finite" in refused.cause and not refused.collective_failed
+
+    trainer.poisoned = set()
+    trainer.group.all_reduce = lambda tensor: lambda: trainer.group.report_error(OSError("reset"))
+    (failed,) = together(trainer)
+    assert failed.collective_failed and "reset" in failed.cause
+
+
 def test_without_the_check_a_nan_is_committed():
     trainer = Trainer(None, {"recovery": RecoverySection(check_for_nan_in_loss_and_grad=False)})
     trainer.poisoned = {0}

@@ -214,10 +214,6 @@ class ReplicaGroup(TorchFTManager):
         self.quorum_id = 0
         """The id that the lighthouse gave to the last quorum."""
 
-        self.collective_failed = False
-        """Whether an error, such as a failed all-reduce, was reported before the last vote. If so,
-        `Recovery` writes a flight record of the collectives."""
-
     @property
     @override
     def enabled(self) -> bool:
@@ -599,8 +595,7 @@ class ReplicaGroup(TorchFTManager):
         """
         if self._manager is None:
             return local
-        self.collective_failed = self.errored() is not None
-        if not local and not self.collective_failed:
+        if not local and self.errored() is None:
             self._manager.report_error(RuntimeError("this rank refuses the step"))
         return self._manager.should_commit()
 

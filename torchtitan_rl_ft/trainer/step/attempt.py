@@ -171,6 +171,8 @@ class Result:
 
     `outcome` and `grad_norm` are valid only if the attempt was committed. Otherwise `cause` and
     `kind` say why it was refused. `comparison` holds what the numeric guards found.
+    `collective_failed` says that this rank met an error between groups, such as a failed
+    all-reduce, as opposed to a check that has failed.
     """
 
     committed: bool = False
@@ -179,6 +181,7 @@ class Result:
     outcome: StepTotals | None = None
     grad_norm: float = 0.0
     comparison: Comparison = field(default_factory=Comparison)
+    collective_failed: bool = False
 
     @property
     def numeric(self) -> bool:
@@ -426,12 +429,14 @@ class Attempt:
 
         The step commits if no rank of the group objects, and enough groups took part.
         """
+        # Look before the report below, after which the group has an error in any case.
+        collective_failed = self.group.errored() is not None
         if result.cause:
             self.group.report_error(RuntimeError(result.cause))
         if self.group.should_commit(not result.cause):
             return replace(result, committed=True)
         cause = result.cause or self.failure() or "another rank or the quorum refused the step"
-        return replace(result, cause=cause)
+        return replace(result, cause=cause, collective_failed=collective_failed)
 
     @property
     def can_keep(self) -> bool:

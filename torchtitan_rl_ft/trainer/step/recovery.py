@@ -201,7 +201,7 @@ class Recovery:
             TooManyRefusals: If the same groups have refused this batch too often.
         """
         self._report_refusal(work, result)
-        if self.flight is not None and self.group.collective_failed:
+        if self.flight is not None and result.collective_failed:
             self.flight.write_in_background()
         self.guards.on_refusal(work.step, work.quorum, result.comparison)
         if result.kind is Refusal.RECALL:
