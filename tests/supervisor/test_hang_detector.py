@@ -356,6 +356,7 @@ async def test_the_inspector_shows_phases_stacks_of_what_hangs_and_events(run, a
     assert ranks["trainer-1.0"]["phase"] == "reduce" and ranks["trainer-1.0"]["in_phase_s"] > 0
     assert ranks["trainer-1.0"]["limit_of"] == "recovery.phase_timeout_s"
     assert ranks["trainer-1.1"]["state"] == "stopped"
+    assert ranks["trainer-1.1"]["limit_s"] == stalls.SHORTEST_S
     status, body = await ask("/v1/stacks?rank=trainer-1.0")
     assert status == 200 and "in hold_the_interpreter" in body["stacks"], body
     assert holds.process.poll() is None

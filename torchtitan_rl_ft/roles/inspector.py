@@ -15,6 +15,7 @@ import sys
 import time
 from typing import Any
 
+import psutil
 from aiohttp import web
 
 from torchtitan_rl_ft.config.resolve import Resolved
@@ -135,13 +136,15 @@ def phases_of(resolved: Resolved) -> list[dict[str, Any]]:
     for record, node in _watched(resolved.run_folder):
         limit_s, origin = limits.of(record.key)
         allowed_s = allowed_for_role_s(resolved, record, silent=not record.rank.isdigit())
-        stall_s = hang_limit_s(learned_s.get(record.phase, limit_s), allowed_s)
-        if stall_s < limit_s and not record.waits:
+        state = "unknown" if node else state_of(record.id)
+        stopped = state == psutil.STATUS_STOPPED
+        stall_s = hang_limit_s(learned_s.get(record.phase, limit_s), allowed_s, stopped=stopped)
+        if stall_s < limit_s and (stopped or not record.waits):
             limit_s, origin = stall_s, LEARNED
         found.append(
             {
                 **_identity(record, node),
-                "state": "unknown" if node else state_of(record.id),
+                "state": state,
                 "phase": record.phase,
                 "step": record.step,
                 "first_step": not record.settled,
