@@ -263,8 +263,8 @@ class RolloutSection:
     """Maximum length of a response, in tokens. Generation stops there."""
 
     eval_max_response_tokens: Annotated[NonNegativeInt, FOR_EVALUATION] = 0
-    """Maximum length of a response in an evaluation. It must fit the engines' context, but not
-    training.seq_len. 0: max_response_tokens."""
+    """Maximum length of a response in an evaluation. It must fit the engines' context, but may
+    exceed training.seq_len. 0: max_response_tokens."""
 
     # An episode's prompt holds the tools' schemas.
     max_prompt_tokens: Annotated[
