@@ -15,6 +15,7 @@ Aims: DiLoCo keeps 85 % of its throughput, and has twice that of plain training.
 weights cross the link. --quick runs one pair with the tiny model, and does not judge speed.
 
 --arms or --seeds compares the traffic and reward of the variants instead, on one host without root.
+That is also the default where there can be no namespaces.
 Each arm is a whole job of rl_ft_semi_sync.toml with one engine. The streamed arms use two
 fragments, a delay of 1 and an alpha of 0.5. Bytes are the kernel's counters (`ss` from iproute2) of
 the TCP connections between the two trainers: the median per window and group. Aims: quantization
@@ -171,8 +172,12 @@ def main() -> int:
     parser.add_argument("--seeds", nargs="+", type=int)
     run_part(parser, {"rounding": "semi_sync.rounding"})
     args = parser.parse_args()
+    wants_links = args.pairs is not None or args.folder or args.skip_plain
+    if not (args.arms or args.seeds or wants_links) and (reason := why_impossible()):
+        print(f"{reason}: comparing the variants on one host instead", file=sys.stderr)
+        args.seeds = [1]
     if args.arms or args.seeds:
-        if args.pairs is not None or args.folder or args.skip_plain:
+        if wants_links:
             parser.error("--pairs, --folder and --skip-plain have no effect with --arms or --seeds")
         if shutil.which("ss") is None:
             parser.error("`ss` is needed to count bytes: install iproute2")

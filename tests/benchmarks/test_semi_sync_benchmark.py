@@ -4,6 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from benchmarks.semi_sync import __main__ as command
 from benchmarks.semi_sync import figures, jobs
 from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.events.log import Kind
@@ -46,3 +47,17 @@ def test_the_aims_compare_time_per_sample():
 def test_the_quick_jobs_are_accepted(method, tmp_path):
     words = ["--job.config_file", *jobs.arguments(method, None), f"--job.dump_folder={tmp_path}"]
     assert check(resolve(words)).problems == []
+
+
+def test_without_root_the_bare_command_compares_the_variants(monkeypatch, capsys):
+    monkeypatch.setattr(command, "why_impossible", lambda: "needs root")
+    monkeypatch.setattr(command.shutil, "which", lambda program: program)
+    monkeypatch.setattr(command, "compare_variants", lambda args: (args.arms, args.seeds))
+    monkeypatch.setattr("sys.argv", ["semi_sync"])
+    assert command.main() == (list(command.ARMS), [1])
+    assert "needs root: comparing the variants" in capsys.readouterr().err
+
+    monkeypatch.setattr("sys.argv", ["semi_sync", "--pairs=2"])
+    with pytest.raises(SystemExit):
+        command.main()
+    assert "needs root; --seeds 1" in capsys.readouterr().err
