@@ -298,8 +298,20 @@ def _outages(resolved: Resolved, warn: Callable[[str], None], events: EventSink 
         )
 
     rl = resolved.sections.rl
-    limit_s = resolved.sections.environment.outage_timeout_s
-    return Outages(limit_s, rl.groups_per_step * rl.samples_per_prompt, warn, report)
+    samples = rl.groups_per_step * rl.samples_per_prompt
+    return Outages(outage_limit_s(resolved), samples, warn, report)
+
+
+def outage_limit_s(resolved: Resolved) -> float:
+    """Return how long the job waits for a service.
+
+    A job written for 0.2.0 lengthens its wait for an OpenEnv server with `environment.timeout_s`,
+    so that key counts too, unless the job sets `environment.outage_timeout_s`.
+    """
+    section = resolved.sections.environment
+    if section.adapter == "openenv" and not resolved.is_set("environment.outage_timeout_s"):
+        return max(section.outage_timeout_s, section.timeout_s)
+    return section.outage_timeout_s
 
 
 async def _open_after_outage(
