@@ -3,6 +3,8 @@
 import asyncio
 import hashlib
 import json
+import os
+import signal
 import subprocess
 import sys
 from base64 import b64decode, b64encode
@@ -10,13 +12,16 @@ from pathlib import Path
 
 import pytest
 import server_site
+from aiohttp import web
 from images import Policy
 from policies import tiny_model, write_policy
 from serving_pool import TOKEN, open_pool
 from xxhash import xxh3_128_hexdigest
 
+from torchtitan_rl_ft.rpc import server as rpc
 from torchtitan_rl_ft.serving.policy import holder_directory, transfers
 from torchtitan_rl_ft.weights.image import Image
+from torchtitan_rl_ft.weights.manifest import read_and_verify
 
 pytestmark = pytest.mark.timeout(180)
 LIMIT_S = 60
@@ -33,6 +38,7 @@ class Weights:
         self.key = policy.manifest.version.to_json()
         layout = hashlib.sha256(self.header).hexdigest()
         self.image = self.key | {"layout_digest": layout, "nbytes": len(self.data)}
+        self.name = f"step-{step}-{self.key['token'][:8]}"
         self.all = [0, len(self.data)]
         middle = len(self.data) // 8 * 4
         self.halves = [len(self.header), middle], [middle, len(self.data)]
@@ -45,6 +51,9 @@ class Client:
     @property
     def relays(self):
         return [relay["url"] for relay in self.pool.service.status()["relays"]]
+
+    def folder(self, relay):
+        return self.pool.service.weight_servers.setup.memory / f"relay-{relay}"
 
     async def ask(self, method, url, status, **arguments):
         headers = {"Authorization": f"Bearer {TOKEN}"}
@@ -79,6 +88,14 @@ class Client:
         await self.offer(self.relays[0], weights, weights.all)
         await self.publish(weights)
         return weights
+
+    async def published_by_trainer(self, step):
+        weights = Weights(self.pool, step)
+        policy = Policy.read(weights.folder)
+        uploads = await self.post(self.serving, "reserve", policy.reserve_body())
+        waits = {"wait": "all", "wait_relays": "all"}
+        await self.post(self.serving, "publish", policy.upload(uploads) | waits)
+        return weights, policy.manifest
 
     async def fetch(self, url, weights, status=200, **more):
         return await self.post(url, "fetch", weights.image | {"timeout_s": LIMIT_S}, status, **more)
@@ -123,7 +140,10 @@ async def test_ranks_reserve_offer_and_publish(client):
         expected = {"version": step, "installed": [0], "relays": ["relay-0"]}
         assert [await client.publish(weights) for _ in range(2)] == [expected] * 2
         assert file.read_bytes() == weights.data
-    assert len(list(file.parents[1].glob("step-*"))) <= 2
+        assert (client.folder(0) / weights.name / "model.safetensors").samefile(file)
+    names = list(file.parents[1].glob("step-*"))
+    assert sum(not name.is_symlink() for name in names) <= 2
+    assert sum(name.is_symlink() for name in names) <= 2
 
     damaged = Weights(client.pool, 6)
     with open(await client.offer(relay, damaged, damaged.all), "r+b") as late:
@@ -163,6 +183,79 @@ async def test_fetch_and_status(client):
     for url, half in zip(client.relays, split.halves, strict=True):
         await client.offer(url, split, half)
     assert (await client.publish(split))["relays"] == ["relay-0", "relay-1"]
+
+
+async def test_fetch_serves_the_manifest_of_every_release(client):
+    (relay,) = client.relays
+    weights, own = await client.published_by_trainer(1)
+    (buffer,) = client.folder(0).glob("step-*")
+    assert (await client.fetch(relay, weights, manifest_digest=own.digest))["path"] == str(buffer)
+    assert not any(path.is_dir() for path in buffer.iterdir())
+    assert list(client.folder(0).glob("step-*")) == [buffer]
+
+    default = Path((await client.fetch(relay, weights))["path"])
+    assert (client.folder(0) / weights.name).samefile(default)
+    both = (default / "manifest.json").read_bytes()
+    tensors = json.loads(both)["tensors"]
+    for name, span in own.image.tensors.items():
+        entry, raw = tensors[name], weights.data[span.start : span.end]
+        assert entry["sha256"] == hashlib.sha256(raw).hexdigest()
+        assert tuple(map(tuple, entry["xxh3"])) == own.tensors[name].xxh3
+
+    plain = b64decode((await client.get(relay, "assets", **weights.key))["files"]["manifest.json"])
+    for manifest in (both, plain, own.to_bytes()):
+        digest = hashlib.sha256(manifest).hexdigest()
+        answer = await client.fetch(relay, weights, manifest_digest=digest)
+        path = Path(answer["path"])
+        assert (path / "manifest.json").read_bytes() == manifest
+        assert answer["manifest_digest"] == read_and_verify(path).digest == digest
+        assert (path / "model.safetensors").samefile(buffer / "model.safetensors")
+
+    for step in (2, 3):  # the second recycles the buffer
+        await client.published_by_trainer(step)
+    assert not default.exists() and not (client.folder(0) / weights.name).exists()
+    assert len(list(client.folder(0).rglob("manifest.json"))) == 2
+
+
+async def test_damaged_bytes_get_no_sha256(client):
+    (relay,), (weights, _) = client.relays, await client.published_by_trainer(1)
+    (file,) = client.folder(0).glob("step-*/model.safetensors")
+    with open(file, "r+b") as late:
+        late.seek(-4, 2)
+        late.write(b"late")
+    assert "checksum" in (await client.fetch(relay, weights, 502))["error"]
+    await client.get(relay, "assets", 502, **weights.key)
+
+
+@pytest.mark.parametrize("client", [2], indirect=True)
+async def test_assets_belong_to_their_version_on_every_relay(client):
+    first, second = client.relays
+    weights, name, mine = Weights(client.pool, 1), "generation_config.json", b'{"top_k": 7}'
+    (weights.folder / name).write_bytes(mine)
+    await client.offer(first, weights, weights.all)
+    assert await client.publish(weights) == await client.publish(weights)
+    for relay in (0, 1):
+        folder = client.folder(relay) / weights.name
+        assert (folder / name).read_bytes() == mine
+        assert (folder / "model.safetensors").read_bytes() == weights.data
+
+    (described,) = (await client.post(second, "describe", {}))["copies"]
+    assert list(described[1]["assets"]) == [name]  # the other files are the job's
+    pid = (await client.get(second, "status"))["process"]["pid"]
+    os.kill(pid, signal.SIGKILL)
+    await client.pool.until(lambda: client.relays[1] not in (None, second), LIMIT_S)
+    second = client.relays[1]
+    assert (await client.post(second, "describe", {}))["copies"] == [described]
+    for digest in (None, described[0]["digest"]):
+        answer = await client.fetch(second, weights, manifest_digest=digest)
+        assert Path(answer["path"], name).read_bytes() == mine
+    assert b64decode((await client.get(second, "assets", **weights.key))["files"][name]) == mine
+
+    for step in (2, 3):  # the second recycles the buffer
+        later = await client.published(step)
+        files = (await client.get(second, "assets", **later.key))["files"]
+        assert b64encode(mine).decode() not in files.values()
+        assert mine not in [f.read_bytes() for f in (client.folder(1) / later.name).iterdir()]
 
 
 async def test_pieces_assets_and_push_of_a_version_that_a_trainer_published(client, tmp_path):
@@ -209,6 +302,7 @@ async def test_a_users_source_supplies_part_of_a_version(client, tmp_path, monke
     async with server_site.server_site(tmp_path) as site:
         source = (await site.start("source")).client.url
         await client.offer(relay, weights, weights.halves[0])
+        (weights.folder / "generation_config.json").write_text('{"top_k": 7}')
         await client.offer(source, weights, weights.halves[1])
         pieces = (await client.post(source, "pieces", weights.key))["pieces"]
         held, key = weights.image | {"whole": False}, list(weights.key.values())
@@ -218,8 +312,37 @@ async def test_a_users_source_supplies_part_of_a_version(client, tmp_path, monke
         assert (await client.publish(weights))["installed"] == [0]
     fetched = await client.fetch(relay, weights)
     assert Path(fetched["path"], "model.safetensors").read_bytes() == weights.data
+    assert Path(fetched["path"], "generation_config.json").read_text() == '{"top_k": 7}'
     sizes = [end - start for start, end in weights.halves]
     assert fetched["bytes_from"] == {"relay-0": sizes[0], "mine": sizes[1]}
+
+
+async def test_a_users_source_need_not_serve_assets_but_must_not_fail(
+    client, tmp_path, monkeypatch
+):
+    monkeypatch.setattr(server_site, "SECRET", TOKEN)
+    weights, status = Weights(client.pool, 1), 500
+
+    async def forward(request):
+        route, body = request.match_info["route"], await request.json()
+        return web.json_response(await client.post(source, route, body))
+
+    async def assets(_):
+        return rpc.error_response(status, "no assets")
+
+    routes = [web.post("/v1/{route}", forward), web.get("/v1/assets", assets)]
+    url, runner = await rpc.start(rpc.make_app(TOKEN, routes))
+    try:
+        async with server_site.server_site(tmp_path) as site:
+            source = (await site.start("source")).client.url
+            await client.offer(source, weights, weights.all)
+            await client.report("mine", url=url, held=[weights.image | {"whole": True}])
+            late = await client.publish(weights, 503, deadline_s=3)
+            assert "the assets of mine" in late["error"]
+            status = 404
+            assert (await client.publish(weights))["installed"] == [0]
+    finally:
+        await runner.cleanup()
 
 
 async def test_reports_and_leases(client, monkeypatch):

@@ -12,6 +12,7 @@ import pytest
 from images import Policy, flip
 from policies import tiny_model, write_policy
 
+from torchtitan_rl_ft.compat.holders.views import link_view, make_view, with_sha256
 from torchtitan_rl_ft.run_folder import ProcessId
 from torchtitan_rl_ft.weights.image import WEIGHTS_FILE
 from torchtitan_rl_ft.weights.manifest import MANIFEST_FILE, read_and_verify, read_manifest
@@ -60,6 +61,23 @@ def test_a_committed_upload_is_a_policy_folder(store):
         assert store.commit(buffer.id, ONE.manifest, ONE.all_chunks).complete
     assert ONE.is_in(buffer.folder) and (buffer.folder / "config.json").exists()
     assert read_and_verify(buffer.folder) == ONE.manifest
+
+
+def test_a_link_to_a_view_is_no_buffer_and_a_view_does_not_outlive_its_version(store):
+    buffer = published(store, ONE)
+    view = make_view(buffer, with_sha256(ONE.manifest, buffer.memory.data))
+    link_view(store.folder, ONE.manifest.version, view)
+    (link,) = set(store.folder.glob("step-*")) - {buffer.folder}
+    assert memory.stored_bytes(store.folder) == NBYTES
+    store = restarted(store)
+    assert [b.id for b in store.buffers] == [buffer.id]
+    assert (link / WEIGHTS_FILE).read_bytes() == ONE.data and read_and_verify(link)
+    recycled = published(store, TWO, [buffer.id])
+    assert recycled.memory.stat().st_ino == buffer.memory.stat().st_ino
+    assert recycled.memory.stat().st_nlink == 1 and not link.exists()
+    with pytest.raises(UnknownBuffer), store.holding(buffer.id):
+        pass
+    assert [b.id for b in restarted(store).buffers] == [recycled.id]
 
 
 def test_a_part_has_no_manifest_until_the_rest_arrives(store):

@@ -17,17 +17,12 @@ import psutil
 from aiohttp import web
 
 from torchtitan_rl_ft.compat.holders import messages as h
+from torchtitan_rl_ft.compat.holders import views
 from torchtitan_rl_ft.rpc.server import RequestError, read_query
 from torchtitan_rl_ft.version import Version
 from torchtitan_rl_ft.weights.folder import ASSET_FILES, copy_assets
 from torchtitan_rl_ft.weights.image import WEIGHTS_FILE, Image, Range, clip, merge, subtract, total
-from torchtitan_rl_ft.weights.manifest import (
-    CHUNK_BYTES,
-    MANIFEST_FILE,
-    Chunk,
-    Manifest,
-    hash_files,
-)
+from torchtitan_rl_ft.weights.manifest import CHUNK_BYTES, MANIFEST_FILE, Chunk, Manifest
 from torchtitan_rl_ft.weights.server import messages as m
 from torchtitan_rl_ft.weights.server.app import WeightServerApp
 from torchtitan_rl_ft.weights.server.launch import ServerSettings
@@ -76,7 +71,8 @@ class HolderApp(WeightServerApp):
     def __init__(self, settings: ServerSettings, secret: str, http: aiohttp.ClientSession) -> None:
         super().__init__(settings, secret, http)
         self._offers: WeakKeyDictionary[Buffer, Content] = WeakKeyDictionary()
-        self._writing = asyncio.Lock()
+        self._hashed: WeakKeyDictionary[Buffer, Manifest] = WeakKeyDictionary()
+        self._writing, self._hashing = asyncio.Lock(), asyncio.Lock()
         self._handlers |= {
             h.ReserveImage: self.reserve_image,
             h.Offer: self.offer,
@@ -167,17 +163,48 @@ class HolderApp(WeightServerApp):
                 raise RequestError(502, f"{version} did not arrive within {request.timeout_s:g} s")
             await asyncio.sleep(POLL_S)
         assert buffer.manifest is not None
-        image, digest = buffer.manifest.image, buffer.manifest.digest
-        asked = request.layout_digest, request.nbytes, request.manifest_digest or digest
-        if asked != (held := (image.layout_digest, image.nbytes, digest)):
-            raise RequestError(422, f"{version} has the layout, size and manifest {held}")
+        held = buffer.manifest.image.layout_digest, buffer.manifest.image.nbytes
+        if held != (request.layout_digest, request.nbytes):
+            raise RequestError(422, f"{version} has the layout and size {held}")
+        path, digest = await self._folder(buffer, request.manifest_digest)
         written_here = buffer.manifest.nbytes - buffer.bytes_from.total()
         return {
-            "path": str(buffer.folder),
+            "path": str(path),
             "manifest_digest": digest,
             "seconds": buffer.transfer_s,
             "bytes_from": dict(buffer.bytes_from + Counter({self._settings.name: written_here})),
         }
+
+    async def _folder(self, buffer: Buffer, digest: str | None) -> tuple[Path, str]:
+        """Return a folder of a complete copy whose manifest has `digest`, and that digest.
+
+        Clients know the manifest with XXH3 checksums, with sha256, or with both, which is the
+        default. Raises RequestError, UnknownBuffer, OSError.
+        """
+        own = buffer.manifest
+        assert own is not None
+        if digest == own.digest and not own.assets:
+            return buffer.folder, own.digest
+        both = await self._with_sha256(buffer)
+
+        def make() -> tuple[Path, str]:
+            forms = {form.digest: form for form in (own, views.without_xxh3(both), both)}
+            if (asked := forms.get(digest or both.digest)) is None:
+                raise RequestError(422, f"{own.version} has the manifests {list(forms)}")
+            with self._store.holding(buffer.id):
+                views.link_view(self._store.folder, own.version, views.make_view(buffer, both))
+                return views.make_view(buffer, asked), asked.digest
+
+        return await asyncio.to_thread(make)
+
+    async def _with_sha256(self, buffer: Buffer) -> Manifest:
+        """Hash a complete copy, at most once. Raises RequestError."""
+        assert buffer.manifest is not None
+        async with self._hashing:
+            if buffer not in self._hashed:
+                copy = buffer.manifest, buffer.memory.data
+                self._hashed[buffer] = await asyncio.to_thread(views.with_sha256, *copy)
+            return self._hashed[buffer]
 
     async def pieces(self, request: h.ListPieces) -> h.Pieces:
         """A whole chunk has its writer's checksum, so that a receiver notices later damage."""
@@ -209,17 +236,20 @@ class HolderApp(WeightServerApp):
 
     async def assets(self, request: web.Request) -> web.Response:
         """The manifest has a sha256 for each tensor, as in a policy folder on disk."""
-        buffer, content = self._find(read_query(request, Version))
+        buffer, _ = self._find(read_query(request, Version))
+        hashed = await self._with_sha256(buffer) if buffer.complete else None
 
-        def read() -> dict[str, bytes]:
+        def read() -> h.Assets:
             paths = (buffer.folder / name for name in ASSET_FILES)
-            files = {path.name: path.read_bytes() for path in paths if path.exists()}
-            if buffer.complete:
-                tensors = hash_files([buffer.folder / WEIGHTS_FILE])
-                files[MANIFEST_FILE] = Manifest(content.version, tensors).to_bytes()
-            return files
+            with self._store.holding(buffer.id):
+                files = {path.name: path.read_bytes() for path in paths if path.exists()}
+            if buffer.manifest:
+                files |= buffer.manifest.assets
+            if hashed:
+                files[MANIFEST_FILE] = views.without_xxh3(hashed).to_bytes()
+            return h.Assets(files)
 
-        return web.json_response(msgspec.to_builtins({"files": await asyncio.to_thread(read)}))
+        return web.json_response(msgspec.to_builtins(await asyncio.to_thread(read)))
 
     async def status(self, _: web.Request) -> web.Response:
         process, receiver = psutil.Process(), self._receiver

@@ -62,6 +62,12 @@ class Pieces(msgspec.Struct):
     """The buffer, if the holder is a weight server."""
 
 
+class Assets(msgspec.Struct):
+    """The answer of `GET /v1/assets`."""
+
+    files: dict[str, bytes]
+
+
 class Push(OfVersion):
     route: ClassVar[str] = "/v1/push"
     layout_digest: str

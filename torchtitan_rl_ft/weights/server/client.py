@@ -46,9 +46,19 @@ class ServerClient:
         route = m.MANIFEST_ROUTE.format(digest=manifest.digest)
         await self._post(route, manifest.to_bytes(), dict, timeout_s)
 
+    async def get(self, route: str, answer: type[T], timeout_s: float) -> T:
+        """`route` includes the query. Raises ServerError."""
+        return await self._ask("GET", route, None, answer, timeout_s)
+
     async def _post(self, route: str, data: bytes, answer: type[T], timeout_s: float) -> T:
+        return await self._ask("POST", route, data, answer, timeout_s)
+
+    async def _ask(
+        self, method: str, route: str, data: bytes | None, answer: type[T], timeout_s: float
+    ) -> T:
         try:
-            async with self._http.post(
+            async with self._http.request(
+                method,
                 self.url + route,
                 data=data,
                 headers=self._headers,

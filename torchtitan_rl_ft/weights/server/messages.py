@@ -12,7 +12,7 @@ from typing import Annotated, Any, ClassVar, TypeVar
 
 import msgspec
 
-from torchtitan_rl_ft.compat.holders.messages import ListPieces, Push
+from torchtitan_rl_ft.compat.holders.messages import Fetch, ListPieces, Push
 from torchtitan_rl_ft.version import Version
 from torchtitan_rl_ft.weights.chunk_set import ChunkSet
 from torchtitan_rl_ft.weights.manifest import Manifest
@@ -193,6 +193,7 @@ Request = (
     | Receive
     | Register
     | Send
+    | Fetch
     | ListPieces
     | Push
 )

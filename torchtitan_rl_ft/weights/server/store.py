@@ -28,7 +28,7 @@ import shutil
 import threading
 import time
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Generator, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
@@ -79,6 +79,12 @@ COMMITTED_FILE = ".committed"
 
 After a restart, the server no longer knows which chunks an incomplete copy holds. The mark shows
 that nobody is writing into that buffer, so the buffer's memory can be reused for another version.
+"""
+
+VIEWS = ".views"
+"""The folder inside a buffer in which the holder API keeps other forms of the version.
+
+Symbolic links beside the buffers lead into it (compat/holders/views.py). They are not buffers.
 """
 
 
@@ -161,7 +167,8 @@ class Store:
         # A killed server can leave UCX's shared-memory segments behind (see `agent.load`).
         for segment in folder.glob("ucx_shm_posix_*"):
             segment.unlink()
-        for path in sorted(folder.glob("*/"), key=lambda p: p.stat().st_mtime_ns):
+        left = [path for path in folder.glob("*/") if not path.is_symlink()]
+        for path in sorted(left, key=lambda p: p.stat().st_mtime_ns):
             self._restore(path)
 
     def __getitem__(self, id: str) -> Buffer:
@@ -173,6 +180,13 @@ class Store:
     @property
     def buffers(self) -> list[Buffer]:
         return list(self._buffers.values())
+
+    @contextlib.contextmanager
+    def holding(self, id: str) -> Generator[Buffer]:
+        """Keep a buffer from being deleted or recycled during a short block, in which all other
+        changes to the store wait. Raises UnknownBuffer."""
+        with self._mutex:
+            yield self[id]
 
     def check_folder(self) -> None:
         """Raise FileNotFoundError if the server's folder was deleted from outside, for example by
@@ -208,6 +222,7 @@ class Store:
                 memory = self._buffers.pop(recycled.id).memory
                 (recycled.folder / MANIFEST_FILE).unlink(missing_ok=True)
                 (recycled.folder / COMMITTED_FILE).unlink(missing_ok=True)
+                shutil.rmtree(recycled.folder / VIEWS, ignore_errors=True)
                 recycled.folder.rename(folder)
             self._buffers[folder.name] = buffer = Buffer(folder, memory, manifest)
             return buffer
