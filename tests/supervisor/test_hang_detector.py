@@ -357,6 +357,9 @@ async def test_the_inspector_shows_phases_stacks_of_what_hangs_and_events(run, a
     assert ranks["trainer-1.0"]["limit_of"] == "recovery.phase_timeout_s"
     assert ranks["trainer-1.1"]["state"] == "stopped"
     assert ranks["trainer-1.1"]["limit_s"] == stalls.SHORTEST_S
+    patient = resolve([f"--job.dump_folder={folder.path}", "--recovery.rank_silence_timeout_s=300"])
+    limits_s = {r["rank"]: r["limit_s"] for r in inspector.phases_of(patient)}
+    assert limits_s["trainer-1.1"] == 300
     status, body = await ask("/v1/stacks?rank=trainer-1.0")
     assert status == 200 and "in hold_the_interpreter" in body["stacks"], body
     assert holds.process.poll() is None

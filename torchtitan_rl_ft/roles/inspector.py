@@ -134,10 +134,14 @@ def phases_of(resolved: Resolved) -> list[dict[str, Any]]:
     limits, learned_s = job_limits(resolved, learned.finished), learned.limits_s
     found = []
     for record, node in _watched(resolved.run_folder):
-        limit_s, origin = limits.of(record.key)
-        allowed_s = allowed_for_role_s(resolved, record, silent=not record.rank.isdigit())
         state = "unknown" if node else state_of(record.id)
-        stopped = state == psutil.STATUS_STOPPED
+        stopped = state == psutil.STATUS_STOPPED  # such a process sends no heartbeats either
+        limit_s, origin = limits.of(record.key)
+        if stopped and limits.silence_s < limit_s:
+            limit_s, origin = limits.silence_s, "recovery.rank_silence_timeout_s"
+        allowed_s = allowed_for_role_s(
+            resolved, record, silent=stopped or not record.rank.isdigit()
+        )
         stall_s = hang_limit_s(learned_s.get(record.phase, limit_s), allowed_s, stopped=stopped)
         if stall_s < limit_s and (stopped or not record.waits):
             limit_s, origin = stall_s, LEARNED
