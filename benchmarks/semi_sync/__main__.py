@@ -2,9 +2,9 @@
 
     python -m benchmarks.semi_sync [--pairs N] [--quick] [--verify] [--out FILE] [--folder DIR]
 
-Needs root. SmolLM2-135M trains in sync mode, without learning, on two hosts that are namespaces of
-this machine. Each has a replica group and an engine, and the head is on the first one's side of
-the link. The kernel counts every byte on that link. Shared storage does not use it.
+This comparison needs root. SmolLM2-135M trains in sync mode, without learning, on two hosts that
+are namespaces of this machine. Each has a replica group and an engine, and the head is on the first
+one's side of the link. The kernel counts every byte on that link. Shared storage does not use it.
 
 A job of four-bit DiLoCo with four inner steps runs pairs of windows, one at 200 Mbit/s in each
 direction and one without a limit, in alternating order. A plain job runs one step per pair at

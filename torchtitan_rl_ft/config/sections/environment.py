@@ -60,7 +60,7 @@ class EnvironmentSection:
     outage_timeout_s: Annotated[PositiveFloat, MUTABLE] = 1800.0
     """Seconds for which samples wait while the service of the environment or of a reward is
     unavailable. Then the job saves and ends, and a resume retries their prompts. Applies to every
-    job. Unless it is set, a job waits at least timeout_s for an OpenEnv server."""
+    job. Unless it is set, a job with an OpenEnv server waits at least timeout_s."""
 
     error_reward: Annotated[float | None, SHAPES_SAMPLES, SHAPES_SCORES] = None
     """The reward of a sample that made the environment or a reward function fail, or that reached
