@@ -119,6 +119,9 @@ def trace(cases, workers=1):
     """The trace of each case. One process imports the libraries, and forks for each."""
     env = with_defaults(os.environ | library.environment())
     env |= {ON_GPUS_ENV: "1", "PYTORCH_NVML_BASED_CUDA_CHECK": "1", "CUDA_VISIBLE_DEVICES": "0,1"}
+    # transformers computes Gemma 4's rotary embeddings in the order of a set. The order of those
+    # allocations changes the reserved memory by up to 3 %.
+    env["PYTHONHASHSEED"] = "0"
     tests = Path(__file__).parents[2]
     env["PYTHONPATH"] = f"{tests.parent}:{tests}/support:{tests}/fakes"
     with tempfile.TemporaryDirectory() as folder:
