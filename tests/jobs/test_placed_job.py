@@ -60,10 +60,12 @@ class Machine:
         return found
 
     def until(self, wanted):
+        """Judge the reading that ends the wait. A later one can miss a new rank, because a process
+        shows no environment while it executes its next program."""
         end = time.monotonic() + 30
-        while self.gpus() != wanted and time.monotonic() < end:
+        while (found := self.gpus()) != wanted and time.monotonic() < end:
             time.sleep(0.1)
-        assert self.gpus() == wanted
+        assert found == wanted
 
 
 @pytest.fixture
@@ -136,9 +138,9 @@ def test_the_default_job_runs_on_the_cpu_of_a_host_with_one_gpu(machine):
     job = machine.start(
         *(word for word in RUN if word != "--job.use_gpus"), CUDA_VISIBLE_DEVICES="0"
     )
-    while len(masks()) < 2 and job.poll() is None:
+    while len(found := masks()) < 2 and job.poll() is None:
         time.sleep(0.1)
-    assert masks() == {"0": "", "1": ""}
+    assert found == {"0": "", "1": ""}
 
 
 @pytest.mark.timeout(120)
