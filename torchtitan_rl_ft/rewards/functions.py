@@ -28,6 +28,7 @@ from torchtitan_rl_ft.plugins.time_limit import call_limit
 from torchtitan_rl_ft.plugins.workers.channel import WorkerTimeout
 from torchtitan_rl_ft.plugins.workers.child import failure
 from torchtitan_rl_ft.plugins.workers.process import WorkerDied, WorkerRefused
+from torchtitan_rl_ft.rewards import call_state
 from torchtitan_rl_ft.rewards.conventions import NATIVE, native_caller
 from torchtitan_rl_ft.rewards.images import RewardImages
 from torchtitan_rl_ft.rewards.judge import Ticket, holding
@@ -252,9 +253,10 @@ class PluginWorkers:
             "images": settings.images and str(settings.images),
         }
         cores = len(os.sched_getaffinity(0))
+        self._size = settings.workers or max(2, min(MAX_DEFAULT_WORKERS, cores))
         self.pool = WorkerPool(
             [sys.executable, "-P", "-m", "torchtitan_rl_ft.rewards.worker", json.dumps(setup)],
-            size=settings.workers or max(2, min(MAX_DEFAULT_WORKERS, cores)),
+            size=self._size,
             timeout_s=settings.timeout_s,
             concurrency=settings.concurrency or max(DEFAULT_CONCURRENCY, settings.workers),
             on_crowded=lambda: self._warn_once(f"{self._name}: {CROWDED}"),
@@ -270,6 +272,14 @@ class PluginWorkers:
             raise ConfigError(like(e, str(e))) from e
         except WorkerDied as e:
             raise ConfigError(like(e, f"{self._name} cannot be imported: {e}")) from e
+
+    def protect(self, variable: str) -> None:
+        """Keep calls from overwriting each other's value in `variable` (call_state.py)."""
+        concurrency = self.settings.concurrency
+        if not concurrency:
+            self.pool.stop_overlapping()
+        if not concurrency or concurrency > self._size:
+            self._warn_once(f"{self._name}: {call_state.advice(variable, concurrency)}")
 
     async def ask(self, questions: Questions) -> list[dict[str, Any]]:
         """One worker's answers, with "error" if a call failed. None follow a crash or a timeout.
@@ -325,7 +335,9 @@ class WorkerReward:
     async def start(self) -> None:
         """Import the function and learn its convention. Raises ConfigError."""
         found = (await self.workers.greeting())[self.spec]
-        self.convention, self.batched, self.is_async, self._linked_set = found
+        self.convention, self.batched, self.is_async, self._linked_set, variable = found
+        if variable:
+            self.workers.protect(variable)
 
     def is_linked(self, other: WorkerReward) -> bool:
         """Whether one of two functions with the same workers may use what the other has left."""

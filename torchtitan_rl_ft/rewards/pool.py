@@ -87,6 +87,10 @@ class WorkerPool:
         self._offer(worker)
         return greeting
 
+    def stop_overlapping(self) -> None:
+        """Give each worker one call at a time from now on."""
+        self._slots = 1
+
     async def ask(self, question: Mapping[str, Any]) -> Any:
         """Raises WorkerTimeout, WorkerDied, OSError."""
         answers: list[Any] = []

@@ -48,6 +48,7 @@ class _Reach:
         self.objects: dict[int, Any] = {}
         self.names: set[str] = set()
         self.assigned: set[str] = set()
+        self.codes: list[CodeType] = []
         self.is_complete, self.uses_files = True, False
         module = getattr(function, "__module__", None) or ""
         self._package = module.partition(".")[0]  # it may be installed, like a library
@@ -106,6 +107,7 @@ class _Reach:
         self._left += [function.__defaults__, *(function.__kwdefaults__ or {}).values()]
         codes = [function.__code__]
         for code in codes:
+            self.codes.append(code)
             codes += filter(inspect.iscode, code.co_consts)
             self.names.update(code.co_names, function.__code__.co_freevars)
             self._left += map(function.__globals__.get, code.co_names)
@@ -141,6 +143,11 @@ def _is_record(name: str, member: Any) -> bool:
 
 def _is_library(module: str) -> bool:
     return module.partition(".")[0] in sys.stdlib_module_names
+
+
+def reachable_code(function: Any) -> list[CodeType]:
+    """The user's own code that a call of `function` can run."""
+    return _Reach(function).codes
 
 
 def linked_sets(functions: Mapping[str, Any]) -> dict[str, int]:

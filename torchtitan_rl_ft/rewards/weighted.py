@@ -35,7 +35,7 @@ from torchtitan_rl_ft.plugins.protocols import (
     Reward,
     describe_prompt,
 )
-from torchtitan_rl_ft.rewards import swift
+from torchtitan_rl_ft.rewards import call_state, swift
 from torchtitan_rl_ft.rewards.conventions import NATIVE, detect
 from torchtitan_rl_ft.rewards.culprits import GroupScoring
 from torchtitan_rl_ft.rewards.failure_limit import FailureLimit
@@ -454,11 +454,12 @@ async def open_rewards(
                 function = GivenReward()
             elif spec not in workers:
                 start = functools.partial(guard.start, _label(spec)) if guard else unguarded
+                reward = load_reward(spec, context)
                 function = InProcessReward(
-                    load_reward(spec, context),
+                    reward,
                     rollout.request_timeout_s,
                     start,
-                    rl.reward_concurrency,
+                    _safe_concurrency(spec, reward, rl.reward_concurrency, advise),
                     RewardImages(images, context.model_path),
                 )
             else:
@@ -469,6 +470,16 @@ async def open_rewards(
         await rewards.close()
         raise
     return rewards
+
+
+def _safe_concurrency(
+    spec: str, reward: Any, concurrency: int, advise: Callable[[str], None]
+) -> int:
+    """The `rl.reward_concurrency` for a reward in this process (call_state.py)."""
+    if concurrency == 1 or not (variable := call_state.variable_at_risk(reward)):
+        return concurrency
+    advise(f"rl.reward = {spec!r}: {call_state.advice(variable, concurrency)}")
+    return concurrency or 1
 
 
 def _worker_sets(

@@ -38,6 +38,7 @@ from torchtitan_rl_ft.plugins.stacks import log_stack_on_signals, logging_stack_
 from torchtitan_rl_ft.plugins.workers.child import failure
 from torchtitan_rl_ft.plugins.workers.overlap import OverlappingCalls
 from torchtitan_rl_ft.rewards import swift
+from torchtitan_rl_ft.rewards.call_state import variable_at_risk
 from torchtitan_rl_ft.rewards.conventions import (
     NATIVE,
     SIGNATURES,
@@ -352,7 +353,11 @@ def serve(
         calls.channel.send({"error": str(e), "transient": is_transient(e)})
         return
     linked = linked_sets({spec: worker.function for spec, worker in workers.items()})
-    greeting = {spec: [*worker.greeting, linked[spec]] for spec, worker in workers.items()}
+    functions = [worker.function for worker in workers.values()]
+    greeting = {
+        spec: [*worker.greeting, linked[spec], variable_at_risk(worker.function, functions)]
+        for spec, worker in workers.items()
+    }
     lists: dict[bool, Any] = {}
 
     def answer(request: dict[str, Any]) -> dict[str, Any]:

@@ -217,7 +217,8 @@ class RLSection:
 
     reward_concurrency: Annotated[NonNegativeInt, MUTABLE] = 0
     """Maximum number of calls of each reward that run at once. Only calls of an async function can
-    share a worker. 0: 256, or reward_workers if that is more."""
+    share a worker. 0: 256, or reward_workers if that is more, but one per worker if the job sees
+    that calls would overwrite each other's variables."""
 
     isolate_rewards: Annotated[bool, MUTABLE] = False
     """Give every reward and the filter worker processes of its own, so that a crash does not

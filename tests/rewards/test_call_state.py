@@ -1,0 +1,190 @@
+"""An async reward that keeps a call's value in a shared variable still scores each response."""
+
+import asyncio
+import contextlib
+import sys
+from dataclasses import replace
+
+import pytest
+from rollout_parts import context
+
+from torchtitan_rl_ft.config.resolve import resolve
+from torchtitan_rl_ft.models.tiny import make_tiny_model
+from torchtitan_rl_ft.plugins.protocols import Prompt, Response
+from torchtitan_rl_ft.rewards.call_state import variable_at_risk
+from torchtitan_rl_ft.rewards.weighted import open_rewards
+
+SOURCE = """
+import asyncio, functools, types
+from asyncio import sleep
+STATE, BOX = {}, types.SimpleNamespace()
+client, ready, running, most = None, False, 0, 0
+
+async def in_global(prompt, response):
+    global text
+    text = response.text
+    await sleep(0.02)
+    return float(text)
+
+async def in_dict(prompt, response):
+    if not response.text:
+        return 0
+    STATE["text"] = response.text
+    await sleep(0.02)
+    return float(STATE.get("text"))
+
+async def in_attribute(prompt, response):
+    BOX.text = response.text
+    await sleep(0.02)
+    return float(BOX.text)
+
+def parse():
+    return float(text)
+
+async def for_helper(prompt, response):
+    global text
+    text = response.text
+    await sleep(0.02)
+    return parse()
+
+class InSelf:
+    def __init__(self, context):
+        pass
+
+    async def __call__(self, prompt, response):
+        self.text = response.text
+        await sleep(0.02)
+        return float(self.text)
+
+def logged(function):
+    @functools.wraps(function)
+    async def call(prompt, response):
+        return await function(prompt, response)
+    return call
+
+decorated, partial = logged(in_global), functools.partial(in_global)
+
+def leaves(prompt, response):
+    global text
+    text = response.text
+    return 0
+
+async def reads_late(prompt, response):
+    await sleep(0.02)
+    return float(text)
+
+async def reads_early(prompt, response):
+    own = text
+    await sleep(0.02)
+    return float(own)
+
+async def counts(prompt, response):
+    global running, most
+    running += 1
+    most = max(most, running)
+    await sleep(0.2)
+    running -= 1
+    return most
+
+async def connects_once(prompt, response):
+    global client, ready
+    if not ready:
+        client, ready = object(), True
+    await sleep(0)
+    return bool(client)
+
+async def caches(prompt, response):
+    STATE[response.text] = 1
+    await sleep(0)
+    return STATE[response.text]
+
+async def only_records(prompt, response):
+    global last
+    last = response.text
+    await sleep(0)
+    return 1
+
+async def stores_after_waiting(prompt, response):
+    global text
+    text = await sleep(0, response.text)
+    return float(text)
+"""
+
+AT_RISK = {
+    "in_global": "text",
+    "in_dict": "STATE",
+    "in_attribute": "BOX.text",
+    "for_helper": "text",
+    "InSelf": "self.text",
+    "decorated": "text",
+    "partial": "text",
+}
+SAFE = [
+    "reads_early",
+    "counts",
+    "connects_once",
+    "caches",
+    "only_records",
+    "stores_after_waiting",
+    "leaves",
+]
+NUMBERS = list(range(8))
+
+
+@pytest.fixture
+async def scores(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.syspath_prepend(tmp_path)
+    (tmp_path / "keeper.py").write_text(SOURCE)
+    make_tiny_model(model := tmp_path / "model")
+
+    async def scores(specs, *flags):
+        job = resolve(["--rl.reward", specs, "--rl.reward_workers=2", *flags])
+        rewards = await open_rewards(job, replace(context(), model_path=model), print)
+        async with contextlib.AsyncExitStack() as stack:
+            stack.push_async_callback(rewards.close)
+            groups = [[Response(str(n), [6], "stop") for n in NUMBERS[i : i + 4]] for i in (0, 4)]
+            judged = await asyncio.gather(*(rewards.judge(Prompt("1>"), g) for g in groups))
+        return [reward for each in judged for reward in each.rewards]
+
+    yield scores
+    sys.modules.pop("keeper", None)
+
+
+@pytest.mark.parametrize("name", [*AT_RISK, *SAFE])
+def test_only_a_value_of_one_call_is_at_risk(name, tmp_path):
+    found = {"__name__": "keeper"}
+    exec(compile(SOURCE, tmp_path / "keeper.py", "exec"), found)
+    function = found[name](None) if name == "InSelf" else found[name]
+    beside = [found["leaves"]] if name == "reads_early" else []
+    assert variable_at_risk(function, beside) == AT_RISK.get(name, "")
+
+
+@pytest.mark.parametrize(
+    "specs",
+    [
+        "keeper.py:in_global",
+        "keeper.py:InSelf",
+        "keeper.py:leaves,keeper.py:reads_late",
+        "keeper:in_global",
+    ],
+)
+async def test_each_response_gets_its_own_score(scores, specs, caplog):
+    assert await scores(specs) == NUMBERS
+    assert caplog.text.count("its calls do not overlap") == 1
+
+
+@pytest.mark.parametrize("spec", ["keeper.py:in_global", "keeper:in_global"])
+async def test_a_concurrency_that_is_set_applies_with_a_warning(scores, spec, caplog):
+    assert await scores(spec, "--rl.reward_concurrency=64") != NUMBERS
+    assert caplog.text.count("`text` during an await, and scores wrongly") == 1
+
+
+async def test_one_call_per_worker_needs_no_warning(scores, caplog):
+    assert await scores("keeper.py:in_global", "--rl.reward_concurrency=2") == NUMBERS
+    assert "during an await" not in caplog.text
+
+
+async def test_calls_that_share_a_counter_still_overlap(scores, caplog):
+    assert max(await scores("keeper.py:counts")) > 1
+    assert "during an await" not in caplog.text
