@@ -64,6 +64,55 @@ def logged(function):
 
 decorated, partial = logged(in_global), functools.partial(in_global)
 
+plainly_decorated = functools.wraps(in_global)(lambda *args: in_global(*args))
+
+class Reward:
+    async def in_own_dict(self, prompt, response):
+        self.state["text"] = response.text
+        await sleep(0)
+        return float(self.state["text"])
+
+    async def keeps_session(self, prompt, response):
+        self.session = self.open()
+        self.last = response.text
+        await sleep(0)
+        return await self.session.post(response.text)
+
+    def summary(self):
+        return self.last
+
+in_own_dict, keeps_session = Reward().in_own_dict, Reward().keeps_session
+
+async def sets_key(prompt, response):
+    STATE["key"] = "secret"
+    await sleep(0)
+    return await client.post(response.text, STATE)
+
+async def other_key(prompt, response):
+    STATE["last"] = response.text
+    await sleep(0)
+    STATE["calls"] += 1
+    return STATE["calls"]
+
+async def in_else(args, sample):
+    global client
+    if ready:
+        print("connected")
+    else:
+        client = args.url
+    await sleep(0)
+    return bool(client)
+
+async def helper_first(prompt, response):
+    global text
+    text = response.text
+    return await sleep(0, parse())
+
+async def looped(prompt, response):
+    return await sleep(0, 1)
+
+looped.__wrapped__ = looped
+
 def leaves(prompt, response):
     global text
     text = response.text
@@ -112,7 +161,9 @@ async def stores_after_waiting(prompt, response):
 
 AT_RISK = {
     "in_global": "text",
-    "in_dict": "STATE",
+    "in_dict": "STATE['text']",
+    "in_own_dict": "self.state['text']",
+    "plainly_decorated": "text",
     "in_attribute": "BOX.text",
     "for_helper": "text",
     "InSelf": "self.text",
@@ -120,6 +171,12 @@ AT_RISK = {
     "partial": "text",
 }
 SAFE = [
+    "keeps_session",
+    "sets_key",
+    "other_key",
+    "in_else",
+    "helper_first",
+    "looped",
     "reads_early",
     "counts",
     "connects_once",
@@ -136,7 +193,7 @@ async def scores(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.syspath_prepend(tmp_path)
     (tmp_path / "keeper.py").write_text(SOURCE)
-    make_tiny_model(model := tmp_path / "model")
+    make_tiny_model(model := tmp_path / "model", 0)
 
     async def scores(specs, *flags):
         job = resolve(["--rl.reward", specs, "--rl.reward_workers=2", *flags])
@@ -166,17 +223,18 @@ def test_only_a_value_of_one_call_is_at_risk(name, tmp_path):
         "keeper.py:in_global",
         "keeper.py:InSelf",
         "keeper.py:leaves,keeper.py:reads_late",
-        "keeper:in_global",
     ],
 )
 async def test_each_response_gets_its_own_score(scores, specs, caplog):
     assert await scores(specs) == NUMBERS
-    assert caplog.text.count("its calls do not overlap") == 1
+    assert caplog.text.count("makes one call at a time") == 1
 
 
-@pytest.mark.parametrize("spec", ["keeper.py:in_global", "keeper:in_global"])
-async def test_a_concurrency_that_is_set_applies_with_a_warning(scores, spec, caplog):
-    assert await scores(spec, "--rl.reward_concurrency=64") != NUMBERS
+@pytest.mark.parametrize(
+    "given", ["keeper.py:in_global --rl.reward_concurrency=64", "keeper:in_global"]
+)
+async def test_calls_that_still_overlap_get_a_warning(scores, given, caplog):
+    assert await scores(*given.split()) != NUMBERS
     assert caplog.text.count("`text` during an await, and scores wrongly") == 1
 
 

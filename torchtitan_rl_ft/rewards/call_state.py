@@ -1,12 +1,11 @@
 """Finds a reward that keeps one call's value in a shared variable while that call waits.
 
 Calls of an `async` reward overlap. If each stores its response in a global and reads it back after
-an `await`, it reads another call's response, and scores wrongly without any error. The job makes
-such calls one at a time instead.
+an `await`, it reads another call's response, and scores wrongly without any error.
 
-Only an assignment in the reward's own body counts: to a global, to an attribute or a constant key
-of one, or to an attribute of `self`. An assignment in a branch, or after a read of the variable, is
-how a client is created once or a counter grows. Calls are meant to share those.
+Only an assignment of a local value in the reward's own body counts: to a global, or to an attribute
+or a constant key of a global or of `self`. An assignment in a branch, or after a read of the
+variable, is how a client is created once or a counter grows. Calls are meant to share those.
 """
 
 from __future__ import annotations
@@ -18,13 +17,13 @@ from collections.abc import Iterator, Sequence
 from types import CodeType
 from typing import Any, Literal, NamedTuple
 
-from torchtitan_rl_ft.plugins.awaiting import is_async
 from torchtitan_rl_ft.rewards.shared_state import reachable_code
 
 
 class _Access(NamedTuple):
     kind: Literal["read", "write", "wait"]
-    variable: str = ""
+    path: tuple[str, ...] = ()
+    """A variable and the way into it, such as `("STATE", "['text']")` or `("self", ".text")`."""
 
 
 def variable_at_risk(function: Any, beside: Sequence[Any] = ()) -> str:
@@ -34,93 +33,118 @@ def variable_at_risk(function: Any, beside: Sequence[Any] = ()) -> str:
         function: A reward, of any kind.
         beside: The rewards that share its process. A plain one may leave a value for it.
     """
-    if not is_async(function) or not (code := _body(function)):
-        return ""
-    accesses = list(_accesses(code))
+    accesses = _body_accesses(function)
     waits = [i for i, access in enumerate(accesses) if access.kind == "wait"]
     if not waits:
         return ""
-    for plain in beside:
-        if not is_async(plain) and (body := _body(plain)):
-            for variable in _overwritten(list(_accesses(body))):
-                is_global = not variable.startswith("self.")
-                if is_global and _Access("read", variable) in accesses[waits[0] :]:
-                    return variable
-    for variable, position in _overwritten(accesses).items():
-        if position < waits[-1]:
-            resumed = next(wait for wait in waits if wait > position)
-            read = _Access("read", variable)
-            if read in accesses[resumed:] or any(
-                read in _accesses(helper) for helper in reachable_code(function) if helper != code
-            ):
-                return variable
+    writes = _overwritten(accesses)
+    for other in map(_body_accesses, beside):
+        if _Access("wait") not in other:  # it runs before `function` starts
+            writes |= {path: -1 for path in _overwritten(other) if path[0] != "self"}
+    for path, position in writes.items():
+        later = [wait for wait in waits if wait > position]
+        if later and _reads(_with_helpers(accesses[later[0] :], function), path):
+            return "".join(path)
     return ""
 
 
-def advice(variable: str, concurrency: int) -> str:
-    """The warning about `variable`. `concurrency` is the value of `rl.reward_concurrency`."""
-    problem = f"a function keeps a call's value in the shared variable `{variable}` during an await"
-    if concurrency:
-        return (
-            f"{problem}, and scores wrongly if another call overwrites it. Use a local variable, "
-            "or remove rl.reward_concurrency, so that calls do not overlap"
-        )
+def warning(spec: str, variable: str, *, overlaps: bool) -> str:
+    """Tell the user about `variable`. `overlaps` says whether the reward's calls still overlap."""
+    problem = (
+        f"rl.reward = {spec!r} keeps a call's value in the shared `{variable}` during an await"
+    )
+    if overlaps:
+        return f"{problem}, and scores wrongly if another call overwrites it. Use a local variable"
     return (
-        f"{problem}, so its calls do not overlap, which is slower. Use a local variable. If calls "
-        "may share that one, set rl.reward_concurrency"
+        f"{problem}, so each of its workers makes one call at a time, which is slower. Use a local "
+        "variable. If calls may overwrite that value, set rl.reward_concurrency = 256"
     )
 
 
-def _body(function: Any) -> CodeType | None:
-    """The code that a call runs, behind partials and decorators."""
-    while isinstance(function, functools.partial):
-        function = function.func
-    if not inspect.isroutine(function):
-        function = function.__call__
-    return getattr(inspect.unwrap(function), "__code__", None)
+def _body_accesses(function: Any) -> list[_Access]:
+    """The accesses of the code that a call runs, behind partials and decorators."""
+    try:
+        while isinstance(function := inspect.unwrap(function), functools.partial):
+            function = function.func
+        if not inspect.isroutine(function):
+            function = inspect.unwrap(function.__call__)
+        code = getattr(function, "__code__", None)
+    except Exception:  # wrappers may form a loop, and a proxy may raise anything
+        return []
+    return list(_accesses(code)) if isinstance(code, CodeType) else []
 
 
-def _overwritten(accesses: Sequence[_Access]) -> dict[str, int]:
-    """The variables whose first access is a write, each with the position of that write."""
-    first: dict[str, int] = {}
-    for position, access in enumerate(accesses):
-        first.setdefault(access.variable, position)
+def _with_helpers(accesses: list[_Access], function: Any) -> list[_Access]:
+    """Add the accesses of the user's functions that these name, directly or through others."""
+    helpers, found = reachable_code(function), list(accesses)
+    names = {"<listcomp>", "<genexpr>", "<lambda>"}
+    while True:
+        names |= {part.lstrip(".") for access in found for part in access.path}
+        if not (named := [code for code in helpers if code.co_name in names]):
+            return found
+        helpers = [code for code in helpers if code not in named]
+        found += [access for code in named for access in _accesses(code)]
+
+
+def _reads(accesses: Sequence[_Access], path: tuple[str, ...]) -> bool:
+    """Whether one of them reads the variable at `path`, a part of it, or an object that has it."""
+    reads = (access.path for access in accesses if access.kind == "read")
+    return any(read[: len(path)] == path[: len(read)] and read != ("self",) for read in reads)
+
+
+def _overwritten(accesses: Sequence[_Access]) -> dict[tuple[str, ...], int]:
+    """The variables that are written before any read of them, with the position of the write."""
     return {
-        name: position for name, position in first.items() if accesses[position].kind == "write"
+        access.path: position
+        for position, access in reversed(list(enumerate(accesses)))
+        if access.kind == "write" and not _reads(accesses[:position], access.path)
     }
 
 
 def _accesses(code: CodeType) -> Iterator[_Access]:
-    """What `code` does with shared variables, and where it waits. Skips writes in branches."""
+    """What `code` does with shared variables, and where it waits.
+
+    A write counts if it is in no branch, and its statement has used a local variable.
+    """
     steps = [step for step in dis.get_instructions(code) if step.opname != "EXTENDED_ARG"]
-    branch_end = 0
-    for step, second, third in zip(steps, steps[1:], [*steps[2:], steps[-1]], strict=False):
-        written = ""
-        if "JUMP" in step.opname and "_IF_" in step.opname:
-            branch_end = max(branch_end, step.argval)
-        elif step.opname in ("GET_AWAITABLE", "GET_ANEXT"):
-            yield _Access("wait")
-        elif step.opname == "STORE_GLOBAL":
-            written = step.argval
-        elif owner := _shared_object(step):
-            if second.opname == "STORE_ATTR":
-                written = f"{owner}.{second.argval}"
-            elif (second.opname, third.opname) == ("LOAD_CONST", "STORE_SUBSCR"):
-                written = owner
-            else:
-                yield _Access("read", owner)
-                if second.opname in ("LOAD_ATTR", "LOAD_METHOD"):
-                    yield _Access("read", f"{owner}.{second.argval}")
-        if written and step.offset >= branch_end:
-            yield _Access("write", written)
+    branch_end, uses_local = 0, False
+    for i, step in enumerate(steps):
+        name = step.opname
+        # Python 3.13 joins two instructions on local variables into one, with a tuple of names.
+        names = tuple(step.argval) if type(step.argval) is tuple else (step.argval,)
+        loads_local = "LOAD_FAST" in name or name == "LOAD_DEREF"
+        uses_local |= loads_local and names != ("self",)
+        access = None
+        if name == "JUMP_FORWARD" or ("JUMP" in name and "_IF_" in name):
+            branch_end = max(branch_end, names[0])
+        elif name in ("GET_AWAITABLE", "GET_ANEXT"):
+            access = _Access("wait")
+        elif name == "STORE_GLOBAL":
+            access = _Access("write", names)
+        elif name == "LOAD_GLOBAL" or (loads_local and names[-1] == "self"):
+            access = _follow(names[-1], steps[i + 1 :])
+        if access and (access.kind != "write" or (uses_local and step.offset >= branch_end)):
+            yield access
+        if name == "POP_TOP" or (name.startswith("STORE_") and not loads_local):
+            uses_local = False  # the statement has ended
 
 
-def _shared_object(step: dis.Instruction) -> str:
-    """The name of the global, or "self", if `step` loads one."""
-    if step.opname == "LOAD_GLOBAL":
-        return step.argval
-    if "LOAD_FAST" in step.opname or step.opname == "LOAD_DEREF":
-        # Python 3.13 joins two instructions on local variables into one.
-        last = step.argval[-1] if isinstance(step.argval, tuple) else step.argval
-        return "self" if last == "self" else ""
-    return ""
+def _follow(variable: str, steps: Sequence[dis.Instruction]) -> _Access:
+    """Follow the attributes and constant keys that `steps` take of a variable just loaded."""
+    path, rest = (variable,), iter(steps)
+    for step in rest:
+        if step.opname in ("LOAD_ATTR", "LOAD_METHOD", "STORE_ATTR"):
+            if step.argval == "get" and path != ("self",):
+                break  # it can read any key
+            part = f".{step.argval}"
+        elif step.opname == "LOAD_CONST":
+            part, step = f"[{step.argval!r}]", next(rest, step)
+            # `STATE["n"] += 1` copies its operands first. Python 3.14 reads with the operator `[]`.
+            if not step.opname.endswith(("_SUBSCR", "COPY")) and step.argrepr != "[]":
+                break
+        else:
+            break
+        path += (part,)
+        if step.opname.startswith("STORE_"):
+            return _Access("write", path)
+    return _Access("read", path)

@@ -273,13 +273,16 @@ class PluginWorkers:
         except WorkerDied as e:
             raise ConfigError(like(e, f"{self._name} cannot be imported: {e}")) from e
 
-    def protect(self, variable: str) -> None:
-        """Keep calls from overwriting each other's value in `variable` (call_state.py)."""
+    def protect(self, spec: str, variable: str) -> None:
+        """Keep the calls of `spec` from overwriting each other's `variable` (call_state.py).
+
+        A concurrency that the user has set still applies, with a warning if calls overlap then.
+        """
         concurrency = self.settings.concurrency
         if not concurrency:
             self.pool.stop_overlapping()
         if not concurrency or concurrency > self._size:
-            self._warn_once(f"{self._name}: {call_state.advice(variable, concurrency)}")
+            self._warn_once(call_state.warning(spec, variable, overlaps=bool(concurrency)))
 
     async def ask(self, questions: Questions) -> list[dict[str, Any]]:
         """One worker's answers, with "error" if a call failed. None follow a crash or a timeout.
@@ -337,7 +340,7 @@ class WorkerReward:
         found = (await self.workers.greeting())[self.spec]
         self.convention, self.batched, self.is_async, self._linked_set, variable = found
         if variable:
-            self.workers.protect(variable)
+            self.workers.protect(self.spec, variable)
 
     def is_linked(self, other: WorkerReward) -> bool:
         """Whether one of two functions with the same workers may use what the other has left."""

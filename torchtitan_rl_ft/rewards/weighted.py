@@ -455,11 +455,13 @@ async def open_rewards(
             elif spec not in workers:
                 start = functools.partial(guard.start, _label(spec)) if guard else unguarded
                 reward = load_reward(spec, context)
+                if rl.reward_concurrency != 1 and (risk := call_state.variable_at_risk(reward)):
+                    advise(call_state.warning(spec, risk, overlaps=True))
                 function = InProcessReward(
                     reward,
                     rollout.request_timeout_s,
                     start,
-                    _safe_concurrency(spec, reward, rl.reward_concurrency, advise),
+                    rl.reward_concurrency,
                     RewardImages(images, context.model_path),
                 )
             else:
@@ -470,16 +472,6 @@ async def open_rewards(
         await rewards.close()
         raise
     return rewards
-
-
-def _safe_concurrency(
-    spec: str, reward: Any, concurrency: int, advise: Callable[[str], None]
-) -> int:
-    """The `rl.reward_concurrency` for a reward in this process (call_state.py)."""
-    if concurrency == 1 or not (variable := call_state.variable_at_risk(reward)):
-        return concurrency
-    advise(f"rl.reward = {spec!r}: {call_state.advice(variable, concurrency)}")
-    return concurrency or 1
 
 
 def _worker_sets(
