@@ -45,7 +45,7 @@ async def for_helper(prompt, response):
     global text
     text = response.text
     await sleep(0.02)
-    return parse()
+    return max(parse() for _ in range(2))
 
 class InSelf:
     def __init__(self, context):
@@ -79,14 +79,14 @@ class Reward:
         return await self.session.post(response.text)
 
     def summary(self):
-        return self.last
+        return [self.last for _ in range(2)]
 
 in_own_dict, keeps_session = Reward().in_own_dict, Reward().keeps_session
 
-async def sets_key(prompt, response):
-    STATE["key"] = "secret"
+async def sets_key(args, sample):
+    STATE["key"], STATE["model"] = args.key, "judge"
     await sleep(0)
-    return await client.post(response.text, STATE)
+    return await client.post(sample.response, STATE)
 
 async def other_key(prompt, response):
     STATE["last"] = response.text
@@ -99,7 +99,7 @@ async def in_else(args, sample):
     if ready:
         print("connected")
     else:
-        client = args.url
+        client = sample.url
     await sleep(0)
     return bool(client)
 

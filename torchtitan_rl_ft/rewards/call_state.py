@@ -19,6 +19,9 @@ from typing import Any, Literal, NamedTuple
 
 from torchtitan_rl_ft.rewards.shared_state import reachable_code
 
+_SAME_IN_EVERY_CALL = {"self", "args"}
+"""Parameters that hold no value of one call. slime passes the job's settings as `args`."""
+
 
 class _Access(NamedTuple):
     kind: Literal["read", "write", "wait"]
@@ -41,9 +44,10 @@ def variable_at_risk(function: Any, beside: Sequence[Any] = ()) -> str:
     for other in map(_body_accesses, beside):
         if _Access("wait") not in other:  # it runs before `function` starts
             writes |= {path: -1 for path in _overwritten(other) if path[0] != "self"}
+    helpers = reachable_code(function) if writes else []
     for path, position in writes.items():
         later = [wait for wait in waits if wait > position]
-        if later and _reads(_with_helpers(accesses[later[0] :], function), path):
+        if later and _reads(_with_helpers(accesses[later[0] :], helpers), path):
             return "".join(path)
     return ""
 
@@ -57,7 +61,7 @@ def warning(spec: str, variable: str, *, overlaps: bool) -> str:
         return f"{problem}, and scores wrongly if another call overwrites it. Use a local variable"
     return (
         f"{problem}, so each of its workers makes one call at a time, which is slower. Use a local "
-        "variable. If calls may overwrite that value, set rl.reward_concurrency = 256"
+        "variable. If overwriting it is harmless, set rl.reward_concurrency = 256"
     )
 
 
@@ -74,12 +78,11 @@ def _body_accesses(function: Any) -> list[_Access]:
     return list(_accesses(code)) if isinstance(code, CodeType) else []
 
 
-def _with_helpers(accesses: list[_Access], function: Any) -> list[_Access]:
-    """Add the accesses of the user's functions that these name, directly or through others."""
-    helpers, found = reachable_code(function), list(accesses)
-    names = {"<listcomp>", "<genexpr>", "<lambda>"}
+def _with_helpers(accesses: list[_Access], helpers: list[CodeType]) -> list[_Access]:
+    """Add the accesses of the `helpers` that these name, directly or through others."""
+    found = list(accesses)
     while True:
-        names |= {part.lstrip(".") for access in found for part in access.path}
+        names = {part.lstrip(".") for access in found for part in access.path}
         if not (named := [code for code in helpers if code.co_name in names]):
             return found
         helpers = [code for code in helpers if code not in named]
@@ -113,12 +116,14 @@ def _accesses(code: CodeType) -> Iterator[_Access]:
         # Python 3.13 joins two instructions on local variables into one, with a tuple of names.
         names = tuple(step.argval) if type(step.argval) is tuple else (step.argval,)
         loads_local = "LOAD_FAST" in name or name == "LOAD_DEREF"
-        uses_local |= loads_local and names != ("self",)
+        uses_local |= loads_local and not _SAME_IN_EVERY_CALL.issuperset(names)
         access = None
         if name == "JUMP_FORWARD" or ("JUMP" in name and "_IF_" in name):
             branch_end = max(branch_end, names[0])
         elif name in ("GET_AWAITABLE", "GET_ANEXT"):
             access = _Access("wait")
+        elif isinstance(step.argval, CodeType):  # a comprehension, a lambda or an inner function
+            yield from (each for each in _accesses(step.argval) if each.kind == "read")
         elif name == "STORE_GLOBAL":
             access = _Access("write", names)
         elif name == "LOAD_GLOBAL" or (loads_local and names[-1] == "self"):
