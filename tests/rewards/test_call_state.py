@@ -47,6 +47,31 @@ async def for_helper(prompt, response):
     await sleep(0.02)
     return max(parse() for _ in range(2))
 
+async def in_thread(prompt, response):
+    global text
+    text = response.text
+    return await asyncio.to_thread(lambda: float(text))
+
+async def in_generator(prompt, response):
+    global text
+    text = response.text
+    found = (digit in text for digit in "12")
+    await sleep(0)
+    return sum(found)
+
+async def from_local_args(prompt, response):
+    global text
+    args = response.text.split()
+    text = args[0]
+    await sleep(0)
+    return float(text)
+
+async def from_all_args(*args):
+    global text
+    text = args[1].text
+    await sleep(0)
+    return float(text)
+
 class InSelf:
     def __init__(self, context):
         pass
@@ -166,6 +191,10 @@ AT_RISK = {
     "plainly_decorated": "text",
     "in_attribute": "BOX.text",
     "for_helper": "text",
+    "in_thread": "text",
+    "in_generator": "text",
+    "from_local_args": "text",
+    "from_all_args": "text",
     "InSelf": "self.text",
     "decorated": "text",
     "partial": "text",

@@ -22,6 +22,9 @@ from torchtitan_rl_ft.rewards.shared_state import reachable_code
 _SAME_IN_EVERY_CALL = {"self", "args"}
 """Parameters that hold no value of one call. slime passes the job's settings as `args`."""
 
+_RUNS_LATER = {"<lambda>", "<genexpr>"}
+"""Code that can run at any time after its creation, for example in a thread during an `await`."""
+
 
 class _Access(NamedTuple):
     kind: Literal["read", "write", "wait"]
@@ -79,10 +82,10 @@ def _body_accesses(function: Any) -> list[_Access]:
 
 
 def _with_helpers(accesses: list[_Access], helpers: list[CodeType]) -> list[_Access]:
-    """Add the accesses of the `helpers` that these name, directly or through others."""
+    """Add the accesses of the `helpers` that these name, even indirectly, or that can run later."""
     found = list(accesses)
     while True:
-        names = {part.lstrip(".") for access in found for part in access.path}
+        names = _RUNS_LATER | {part.lstrip(".") for access in found for part in access.path}
         if not (named := [code for code in helpers if code.co_name in names]):
             return found
         helpers = [code for code in helpers if code not in named]
@@ -107,16 +110,17 @@ def _overwritten(accesses: Sequence[_Access]) -> dict[tuple[str, ...], int]:
 def _accesses(code: CodeType) -> Iterator[_Access]:
     """What `code` does with shared variables, and where it waits.
 
-    A write counts if it is in no branch, and its statement has used a local variable.
+    A write counts if it is in no branch, and its statement has used a value of this call.
     """
     steps = [step for step in dis.get_instructions(code) if step.opname != "EXTENDED_ARG"]
+    same_in_every_call = _SAME_IN_EVERY_CALL.intersection(code.co_varnames[: code.co_argcount])
     branch_end, uses_local = 0, False
     for i, step in enumerate(steps):
         name = step.opname
         # Python 3.13 joins two instructions on local variables into one, with a tuple of names.
         names = tuple(step.argval) if type(step.argval) is tuple else (step.argval,)
         loads_local = "LOAD_FAST" in name or name == "LOAD_DEREF"
-        uses_local |= loads_local and not _SAME_IN_EVERY_CALL.issuperset(names)
+        uses_local |= loads_local and not same_in_every_call.issuperset(names)
         access = None
         if name == "JUMP_FORWARD" or ("JUMP" in name and "_IF_" in name):
             branch_end = max(branch_end, names[0])
