@@ -8,6 +8,7 @@ import importlib
 import io
 import json
 import math
+import signal
 import sys
 from collections.abc import Generator, Iterable, Mapping, Sequence
 from dataclasses import dataclass
@@ -83,9 +84,19 @@ def aims_json(aims: dict[str, Aim]) -> dict[str, dict[str, Any]]:
     }
 
 
+def pass_on_interrupts() -> None:
+    """Let child processes receive SIGINT, which a script's background job ignores.
+
+    A child inherits "ignored", whereas a handler is reset to the default.
+    """
+    if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
+        signal.signal(signal.SIGINT, lambda *_: None)
+
+
 def options(description: str | None, quick: str = "a short run") -> argparse.ArgumentParser:
     """A parser with the options that every benchmark has."""
     provenance.of_this_run()
+    pass_on_interrupts()  # benchmarks stop their jobs with SIGINT
     parser = argparse.ArgumentParser(
         description=description, formatter_class=argparse.RawDescriptionHelpFormatter
     )

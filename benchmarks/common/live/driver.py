@@ -20,6 +20,7 @@ import psutil
 from benchmarks.common.live.arms import ENGINES, GROUPS, LOADS, Arm
 from benchmarks.common.live.arms import PRETRAINED as PRETRAINED
 from benchmarks.common.live.trace import TraceFault
+from benchmarks.report import pass_on_interrupts
 
 from job_run import COMMAND, CONFIG, SUPERVISOR
 from job_run import Job as TestJob
@@ -70,8 +71,7 @@ class Job(TestJob):
         return self
 
     def spawn(self, name: str, *command: str, **env: str) -> subprocess.Popen[bytes]:
-        if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:  # a background job of a script
-            signal.signal(signal.SIGINT, lambda *_: None)  # or the job would ignore `interrupt`
+        pass_on_interrupts()
         bound = (sys.executable, "-I", "-S", parent_bound.__file__, str(os.getpid()))
         return super().spawn(name, *bound, *command, **env)
 
