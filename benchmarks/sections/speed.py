@@ -64,8 +64,10 @@ def versus_trl(r: Result) -> list[str]:
     lengths = "Every answer of a load has the same length on both sides."
     if unequal := figures.unequal_loads(stored_runs(f)):
         lengths = f"**The two sides did unequal work in `{'`, `'.join(unequal)}`.**"
-    start = f"""A start lasts from the launch to the end of the first step, minus a usual step. Over
-        the loads, ours takes {r.estimate("start_ratio", ".2f")} times as long as TRL's."""
+    longer_s = [figures.start_s(ours) - figures.start_s(trl) for ours, trl in both.values()]
+    start = f"""A start lasts from the launch to the end of the first step, minus a usual step. A
+        fast or slow first step therefore shifts it by a few seconds. Over the loads, ours takes
+        {mean_of(longer_s, ".0f")} s longer than TRL's."""
     if imports_s := f.get("import_s"):
         start += f" Importing SGLang alone takes {fmean(imports_s):.0f} s."
     return [
@@ -76,7 +78,8 @@ def versus_trl(r: Result) -> list[str]:
         rank 16 in the layout of one GPU: our one trainer takes turns with one engine, and TRL has
         one rank.""",
         markdown_table(head, rows),
-        f"""Each side ran once, and a ratio of speeds varies by about 0.1 between runs. {start}""",
+        f"""Each side ran once. A ratio of speeds can differ by a third between runs on the same
+        kind of processor. {start}""",
         *_parts_of_a_step(r),
         """**These ratios do not predict a GPU's.** We compute a prompt once per group and TRL once
         per sample, which matters most with short answers. On a CPU, TRL also applies the output
