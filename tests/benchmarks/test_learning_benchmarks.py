@@ -99,7 +99,7 @@ def test_start_time_and_stock_kernels_are_reported(tmp_path):
     found = {"trl": "1.20.0", "trl_ranks": 2, "target": 0.6, "overrides": []}
     result = stored(tmp_path, found, runs, figures.aims(runs, 0.6))
     text = words(speed.headline(result), *speed.versus_trl(result))
-    assert "starts in 60 s" in text and "ours takes 1.00 times as long" in text
+    assert "starts in 60 s" in text and "ours takes 0 s longer than TRL" in text
     assert "| `long`: 16 answers of 64 tokens | 2.00 ± 0.00 | 4.0 ± 0.0 | 8.0 ± 0.0 |" in text
     assert figures.stock_speedup(runs).value == pytest.approx(1.6)
     assert "| long_stock | this project | 3.20 |" in tables.speed_table(runs)
