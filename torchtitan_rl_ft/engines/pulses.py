@@ -37,6 +37,9 @@ MEASURE_S = 10.0
 """How long a health check waits for the stall watch to read a scheduler twice. That takes two
 beats, or longer while another engine's node is slow to answer."""
 
+BRIEF_STOP_S = 0.3
+"""A profiler may stop a healthy process for up to this long."""
+
 
 class EnginePulses:
     """Runs the stall watch for the engines of one engine group, which share their
@@ -89,13 +92,30 @@ class EnginePulses:
         """Return what the stall watch has measured of each process of an engine under a check.
 
         A check can be shorter than two looks of the watch. If the `readings` show a scheduler in a
-        batch, this waits for its measurement, so that a long prefill is not taken for a hang.
+        batch, this waits for its measurement, so that a long prefill is not taken for a hang. It
+        does not wait for a scheduler that stays stopped, because that computes nothing.
         """
         needed = set(schedulers_in_batch(readings))
+        unmeasured = needed - self._watch.processes_of(engine.name).keys()
+        needed -= await self._staying_stopped(engine, {t: readings[t] for t in unmeasured})
         await self._looked.wait_until(
             lambda: needed <= self._watch.processes_of(engine.name).keys(), MEASURE_S
         )
         return self._watch.processes_of(engine.name)
+
+    async def _staying_stopped(self, engine: Engine, readings: Readings) -> set[str]:
+        """Return the processes that `readings` show as stopped, and that do not run within
+        `BRIEF_STOP_S`."""
+        ran_s = {title: seen.running_s for title, (_, seen) in readings.items() if seen.stopped}
+        if not ran_s:
+            return set()
+        await asyncio.sleep(BRIEF_STOP_S)
+        return {
+            title
+            for title, (_, seen) in (await self.read(engine)).items()
+            # Some kernels report no CPU time, so 0 proves nothing.
+            if seen.stopped and 0 < seen.running_s == ran_s.get(title)
+        }
 
     def clear_suspicion(self, engine: Engine) -> None:
         self._watch.clear_suspicion(engine.name)
