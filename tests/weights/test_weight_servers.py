@@ -4,6 +4,7 @@ corrupts a version and never blocks the rest."""
 from __future__ import annotations
 
 import asyncio
+import re
 import shutil
 import signal
 import sys
@@ -303,7 +304,9 @@ async def test_bytes_damaged_at_the_sender_reach_no_other_node(tmp_path, model):
         for target, _ in body["uploads"]:
             flip(Path(target["file"]).parent, written, NORM)
         assert (await post(pool, "/v1/publish", body))[0] == 503
-        assert any(f"tensor {NORM} differs" in e["cause"] for e in pool.seen("warn"))
+        # The receiver notices, or the sender if its own copy is complete first.
+        damage = re.compile(rf"tensor {NORM}( in \S+)? differs from its checksum")
+        assert any(damage.search(e["cause"]) for e in pool.seen("warn"))
         assert len(pool.service.pool.serving(1)) == 2, "engines keep the old version"
         assert (await publish(pool, 2, nodes=(0, 1)))["installed"] == [0, 1]
 
