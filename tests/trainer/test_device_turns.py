@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import subprocess
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -14,11 +16,12 @@ from torchtitan_rl_ft.config.sections import RolloutSection
 from torchtitan_rl_ft.events.log import EventList
 from torchtitan_rl_ft.liveness.device_claims import DeviceClaim, held_claims
 from torchtitan_rl_ft.rpc.client import RoleRefused, RoleUnreachable
-from torchtitan_rl_ft.run_folder import RunFolder
+from torchtitan_rl_ft.run_folder import ProcessId, RunFolder
 from torchtitan_rl_ft.trainer.colocation import device_turns
 from torchtitan_rl_ft.trainer.colocation import device_turns as turns_module
 from torchtitan_rl_ft.trainer.colocation.device_turns import ColocatedTurns
 from torchtitan_rl_ft.trainer.colocation.offload import Offload
+from torchtitan_rl_ft.trainer.process.preemption import Preempted
 from torchtitan_rl_ft.trainer.step import phases
 from torchtitan_rl_ft.trainer.train_state import TrainState
 
@@ -73,7 +76,14 @@ class Rank:
         self.answers: list[Any] = [RELEASED]
         self.found: list[tuple[list[str], int]] = []
         claim = DeviceClaim(self.run, "trainer-0.0")
-        self.turns = ColocatedTurns(RolloutSection(**rollout), claim, self, EventList(), dict)
+        self.turns = ColocatedTurns(
+            RolloutSection(**rollout),
+            claim,
+            self,
+            EventList(),
+            dict,
+            lambda: self.run.role("serving"),
+        )
         self.turns.state.add_tensors(lambda: [self.tensor])
         self.turns.take()
         self.turns.release()
@@ -108,6 +118,18 @@ def test_the_wait_is_bounded_and_only_a_last_save_goes_ahead_anyway(
     monkeypatch.setattr(turns_module, "LAST_WAIT_S", 0.01)
     rank.turns.take_for_exit()
     assert rank.tensor.tolist() == [0, 1, 2, 3]
+
+
+def test_a_preempted_rank_waits_for_a_serving_role_that_is_ending_its_engines(tmp_path):
+    with subprocess.Popen(["sleep", "0.5"]) as serving:
+        run, process = RunFolder(tmp_path), ProcessId.of(serving.pid)
+        own = run.register("serving", "http://127.0.0.1:1")
+        run.announce(replace(own, pid=process.pid, start_time=process.start_time))
+        rank = Rank(tmp_path)
+        run.unregister("serving")
+        rank.answers = [Preempted("SIGTERM")]
+        rank.turns.take_for_exit()
+        assert not process.alive() and rank.tensor.tolist() == [0, 1, 2, 3]
 
 
 def test_hand_overs_are_timed_apart_from_their_phase(tmp_path: Path, monkeypatch) -> None:

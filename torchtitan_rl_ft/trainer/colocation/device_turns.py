@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import functools
 import logging
+import socket
 import threading
 import time
 from collections.abc import Callable
@@ -23,7 +24,7 @@ from torchtitan_rl_ft.liveness.clock import Deadline
 from torchtitan_rl_ft.liveness.device_claims import DeviceClaim
 from torchtitan_rl_ft.rpc.client import RoleClient, RoleRefused, RoleUnreachable, call
 from torchtitan_rl_ft.rpc.serving import ReleaseRequest
-from torchtitan_rl_ft.run_folder import RunFolder
+from torchtitan_rl_ft.run_folder import RoleAddress, RunFolder
 from torchtitan_rl_ft.trainer.colocation.offload import Offload
 from torchtitan_rl_ft.trainer.errors import JobFailed
 from torchtitan_rl_ft.trainer.process import addresses, heartbeat, identity, preemption
@@ -32,6 +33,8 @@ logger = logging.getLogger(__name__)
 
 LAST_WAIT_S = 30.0
 """How long an exiting rank waits for the engines. A scheduler's grace period may be running."""
+
+EXIT_POLL_S = 0.02
 
 
 class Turns:
@@ -56,7 +59,8 @@ class Turns:
 
 
 class ColocatedTurns(Turns):
-    """Thread-safe, because torchft heals on its own thread. `on_wait` reports progress."""
+    """Thread-safe, because torchft heals on its own thread. `on_wait` reports progress, and
+    `find_serving` returns the serving role's registered address, if it has one."""
 
     def __init__(
         self,
@@ -65,10 +69,13 @@ class ColocatedTurns(Turns):
         serving: RoleClient,
         events: EventSink,
         on_wait: Callable[[], None],
+        find_serving: Callable[[], RoleAddress | None] = lambda: None,
     ) -> None:
         super().__init__()
         self._rollout, self._claim, self._serving = rollout, claim, serving
         self._events, self._on_wait = events, on_wait
+        self._find_serving = find_serving
+        self._last_serving: RoleAddress | None = None
         self._lock = threading.Lock()
         self._taken = False
 
@@ -124,11 +131,13 @@ class ColocatedTurns(Turns):
         deadline, why = Deadline(timeout_s), ""
         while not deadline.expired():
             self._on_wait()
+            self._last_serving = self._find_serving() or self._last_serving
             try:
                 if not call(self._serving, request, 2 * POLL_S).pending:
                     return
                 why = "an engine is still starting, installing or draining"
-            except preemption.Preempted:  # the signal has ended serving and its engines too
+            except preemption.Preempted:  # the signal ends serving and its engines too
+                self._wait_for_serving_to_exit()
                 return
             except RoleUnreachable as e:
                 why = str(e)
@@ -141,6 +150,16 @@ class ColocatedTurns(Turns):
             "see serving's log, or raise rollout.engine_start_timeout_s"
         )
 
+    def _wait_for_serving_to_exit(self) -> None:
+        """Serving withdraws its address first, and its engines hold their memory until it has ended
+        them. The exit of a process on another host cannot be seen, so it is not waited for."""
+        serving, deadline = self._last_serving, Deadline(LAST_WAIT_S)
+        if serving is None or serving.host != socket.gethostname():
+            return
+        while serving.alive() and not deadline.expired():
+            self._on_wait()
+            time.sleep(EXIT_POLL_S)
+
 
 def first_turn(rollout: RolloutSection, run: RunFolder, replica_id: int) -> Turns:
     """Wait until this rank may allocate on its device. Raises as `Turns.take`."""
@@ -152,6 +171,7 @@ def first_turn(rollout: RolloutSection, run: RunFolder, replica_id: int) -> Turn
         addresses.role_client(run, "serving", fail_with_job=True),
         identity.event_sink(run, replica_id),
         heartbeat.begin(run.phases).progress,
+        lambda: run.role("serving"),
     )
     turns.take()
     return turns
