@@ -18,7 +18,11 @@ pytestmark = [pytest.mark.extended, pytest.mark.timeout(300)]
 PROMPT = [3 + i % 7 for i in range(40)]
 """Too long to be split. So all samples begin on one engine, and some move to the idle one."""
 
-SAMPLES, TOKENS = 6, 200
+SAMPLES = 6
+TOKENS = 450
+"""With the prompt, nearly the tiny model's 512 positions. Serving looks for moves every
+`REBALANCE_S`, and on a fast CPU a shorter sample is worth moving for less time than that."""
+
 SAMPLING = {"max_new_tokens": TOKENS, "ignore_eos": True}
 
 
