@@ -20,8 +20,9 @@ PROMPT = [3 + i % 7 for i in range(40)]
 
 SAMPLES = 6
 TOKENS = 450
-"""With the prompt, nearly the tiny model's 512 positions. Serving looks for moves every
-`REBALANCE_S`, and on a fast CPU a shorter sample is worth moving for less time than that."""
+"""With the prompt, this nearly fills the tiny model's 512 positions. Serving looks for moves every
+`dispatch.REBALANCE_S`, and moves a sample only while enough tokens remain. On a fast CPU, a sample
+of 200 tokens can pass that point between two looks."""
 
 SAMPLING = {"max_new_tokens": TOKENS, "ignore_eos": True}
 
