@@ -5,6 +5,8 @@ import contextlib
 import gc
 import multiprocessing
 import os
+import subprocess
+import sys
 import traceback
 from types import SimpleNamespace
 from unittest import mock
@@ -145,9 +147,22 @@ def padded_batch(step):
     return Batch(tokens.long(), lengths, arrays["advantages"], mask, logprobs[:, 1:], mask * step)
 
 
+def run_cases(file, names, tmp_path, **env):
+    """Run the functions of `file` that match the pattern `names` as tests, in a new pytest."""
+    options = ["-o", f"python_functions={names}", "-p", "no:cacheprovider", "--basetemp", tmp_path]
+    command = [sys.executable, "-m", "pytest", "-q", *options, file]
+    assert subprocess.run(command, env=os.environ | env, timeout=280).returncode == 0
+
+
 def in_forks(main, ranks=1):
     """Call `main(rank)` in each rank of a forked group, and return the exit codes. For several
-    ranks, and for what a process cannot undo. Start the ledger inside, not before."""
+    ranks, and for what a process cannot undo. Start the ledger inside, not before.
+
+    Once any test has started autograd's threads, a fork of its process cannot run a backward pass.
+    So name the calling test `forked_*`, and give it a new process with `run_cases`.
+    """
+    case = os.environ["PYTEST_CURRENT_TEST"]
+    assert "::forked_" in case, f"{case}: name it forked_*, and run it with run_cases"
 
     def rank_main(rank):
         atexit._clear()  # pytest's

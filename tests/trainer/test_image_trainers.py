@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 import run_host
 import torch
-from built_trainers import Run, in_forks
+from built_trainers import Run, in_forks, run_cases
 from image_batches import PICTURES, PROMPTS, ImageBatch, assert_same_gradients, store
 from safetensors.torch import load_file, save_file
 from torchft.coordination import LighthouseServer
@@ -78,6 +78,11 @@ def test_lora_in_bfloat16(run, family):
     assert {p.dtype for p in trainer._towers[0].parameters()} == {torch.bfloat16}
 
 
+@pytest.mark.timeout(300)
+def test_the_cases_that_fork(tmp_path):
+    run_cases(__file__, "forked_*", tmp_path)
+
+
 @pytest.mark.parametrize(
     ("family", "mode"),
     [
@@ -89,7 +94,7 @@ def test_lora_in_bfloat16(run, family):
         ("idefics3", "none"),
     ],
 )
-def test_the_warm_up_compiles_all_that_images_need(run, family, mode):
+def forked_the_warm_up_compiles_all_that_images_need(run, family, mode):
     keys = {"compile__enable": True, "compile__backend": "aot_eager"}
     if rounded := family == "qwen3_5_moe":  # torch compiles experts only in bfloat16
         keys |= {"training__mixed_precision_param": "bfloat16", "recovery__logprob_tolerance": 0.05}
@@ -116,7 +121,7 @@ def test_the_warm_up_compiles_all_that_images_need(run, family, mode):
 
 
 @pytest.mark.parametrize("family", ["qwen3_5_moe", "qwen3_vl", "qwen2_5_vl", "idefics3"])
-def test_one_of_two_ranks_has_no_images_or_loses_them(run, family):
+def forked_one_of_two_ranks_has_no_images_or_loses_them(run, family):
     keys = {"parallelism__expert_parallel_degree": 2} if family == "qwen3_5_moe" else {}
     keys |= {"fault_tolerance__ranks_per_group": 2, "checkpoint__enable": True}
     run.use(family, PROMPTS[::4], **keys)

@@ -6,8 +6,6 @@ import logging
 import os
 import shutil
 import signal
-import subprocess
-import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -18,7 +16,7 @@ import pytest
 import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
-from built_trainers import SPEC, Run, in_forks, sealed_batch
+from built_trainers import SPEC, Run, in_forks, run_cases, sealed_batch
 from moe_models import make_moe
 from null_gpu import computing
 from reference_trainer import SemiSyncReference, UpdatesReference
@@ -499,22 +497,14 @@ def test_the_initial_adapter_stays_the_kl_reference_when_its_folder_is_gone(run,
 
 @pytest.mark.timeout(300)
 def test_the_cases_that_fork(tmp_path):
-    """They get a new process: once another test has started autograd's threads, a fork cannot run a
-    backward pass."""
-    run_cases("forked_*", tmp_path)
+    run_cases(__file__, "forked_*", tmp_path)
 
 
 @pytest.mark.extended
 @pytest.mark.ci
 @pytest.mark.timeout(300)
 def test_the_cases_on_a_null_gpu(tmp_path):
-    run_cases("gpu_*", tmp_path, **computing.environment())
-
-
-def run_cases(names, tmp_path, **env):
-    options = ["-o", f"python_functions={names}", "-p", "no:cacheprovider", "--basetemp", tmp_path]
-    command = [sys.executable, "-m", "pytest", "-q", *options, __file__]
-    assert subprocess.run(command, env=os.environ | env, timeout=280).returncode == 0
+    run_cases(__file__, "gpu_*", tmp_path, **computing.environment())
 
 
 def forked_a_standby_takes_over_the_id_the_savings_and_the_signals_at_its_promotion(run):
