@@ -208,6 +208,10 @@ class RLSection:
     )
     """Weight of each reward in the sum. Empty: 1 for each."""
 
+    check_reward: Annotated[bool, MUTABLE] = True
+    """Refuse a reward that the reference check shows to be wrong, and fail a run that never had a
+    gradient (docs/reference/rewards.md#the-reference-check)."""
+
     reward_timeout_s: Annotated[PositiveFloat, MUTABLE] = 30.0
     """Seconds after which a reward call in a worker process is killed. A response on which that
     repeats gets environment.error_reward. The wait for a judge does not count."""
