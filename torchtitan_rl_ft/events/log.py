@@ -48,6 +48,7 @@ class Kind(StrEnum):
     PARTIAL = "partial"
     ACCEPT = "accept"
     DROP = "drop"
+    UNSCORED = "unscored"
     SEAL = "seal"
     QUORUM = "quorum"
     HEAL = "heal"

@@ -339,6 +339,14 @@ class Drop(TypedEvent, frozen=True):
         return self.groups if self.group is None else [self.group]
 
 
+class Unscored(TypedEvent, frozen=True):
+    """A call of a reward or environment kept failing, and was given up. `subject` is the key that
+    names the code, with its value, and `cause` is the error."""
+
+    prompt: str = ""
+    samples: int = 0  # those that are left without a reward
+
+
 class Seal(TypedEvent, frozen=True):
     """The batch of a step became final."""
 

@@ -11,6 +11,8 @@ from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.log import first_line
 from torchtitan_rl_ft.events.nodes import Nodes, on_nodes
 
+MAX_GIVEN_UP = 3
+
 # An error from C++, such as Gloo's: "RuntimeError: [pair.cc:561] What happened. General advice."
 _NATIVE_ERROR = re.compile(r"(?:\b\w+Error: )?\[[^\s\[]+\.(?:cc|cpp|h):\d+\] (.*?)(?:\. [^;]*|$)")
 
@@ -79,6 +81,12 @@ def notice(event: ev.TypedEvent) -> str | None:
             return f"stall: {cause}"
         case ev.Stall():
             return f"the stall of {subject} is over"
+        case ev.Unscored():
+            samples = "1 sample" if event.samples == 1 else f"{event.samples} samples"
+            return (
+                f"warning: gave up {samples} of {first_line(event.prompt)}, because "
+                f"{first_line(subject)} kept failing: {cause}"
+            )
         case ev.Warn():
             return f"warning: {subject}{where or on_nodes([event.node])}: {cause}"
     return None
@@ -117,7 +125,7 @@ class Notices:
 
     def __init__(self) -> None:
         self._last: dict[tuple[str, str], _Printed] = {}
-        self._nodes = Nodes()
+        self._nodes, self._given_up = Nodes(), 0
 
     def of(self, event: ev.TypedEvent) -> list[str]:
         """The lines to print for the next event."""
@@ -130,6 +138,11 @@ class Notices:
             return self._flush([topic for topic in self._last if topic[0] == "step"])
         if (text := notice(event)) is None:
             return []
+        if isinstance(event, ev.Unscored):
+            self._given_up += 1
+            if self._given_up == MAX_GIVEN_UP:
+                return [text, "(further samples that are given up appear in the summary)"]
+            return [text] if self._given_up < MAX_GIVEN_UP else []
         match event:
             case ev.Refuse() | ev.Quorum():  # every group reports the same one
                 topic, pattern = ("step", str(event.kind)), event.step
