@@ -1,15 +1,14 @@
 """Generates python-api.md and compatibility.md from their templates and the docstrings.
 
 In python_api.template, a line `@names A B` becomes the full entries of top-level names. In
-compatibility.template, `@modules a b` lists the released names of these subpackages, which
-tests/compat/ pins.
+compatibility.template, `@modules a b` lists those names of submodule_names.txt that are in these
+subpackages.
 """
 
 from __future__ import annotations
 
 import ast
 import copy
-import json
 import re
 import textwrap
 from collections.abc import Iterator
@@ -20,11 +19,9 @@ from manual.source_names import PACKAGE, ROOT, Definition, Function, file_of, fi
 
 API_TEMPLATE = Path(__file__).with_suffix(".template")
 COMPATIBILITY_TEMPLATE = API_TEMPLATE.with_stem("compatibility")
+SUBMODULE_NAMES = API_TEMPLATE.with_name("submodule_names.txt")
 WIDTH = 110
 CODE_WIDTH = 88
-
-DESCRIBED_ELSEWHERE = ("", "config.markers")
-"""Pinned modules that `@modules` leaves out. The first is the top of the package."""
 
 _LISTS = {"Args": "Arguments", "Attributes": "Attributes", "Raises": "Raises"}
 
@@ -54,7 +51,7 @@ def render_compatibility() -> str:
     Raises:
         LookupError: The template leaves out a module that has such a name.
     """
-    modules, lines = _released(), []
+    modules, lines = _submodule_names(), []
     for line in COMPATIBILITY_TEMPLATE.read_text(encoding="utf-8").splitlines():
         blocks = [line]
         match line.split():
@@ -128,15 +125,13 @@ def _markdown(docstring: str) -> Iterator[str]:
         yield text
 
 
-def _released() -> dict[str, dict[str, list[str]]]:
+def _submodule_names() -> dict[str, dict[str, list[str]]]:
     """module -> name -> members. An empty member stands for a call of the name itself."""
-    pins = (json.loads(path.read_bytes()) for path in ROOT.glob("tests/compat/*/python.json"))
     found: dict[str, dict[str, list[str]]] = {}
-    for pin in sorted(set().union(*pins)):
-        module, _, path = pin.partition(":")
+    for line in SUBMODULE_NAMES.read_text(encoding="utf-8").split():
+        module, _, path = line.partition(":")
         name, _, member = path.partition(".")
-        if module not in DESCRIBED_ELSEWHERE:
-            found.setdefault(module, {}).setdefault(name, []).append(member)
+        found.setdefault(module, {}).setdefault(name, []).append(member)
     return found
 
 

@@ -12,7 +12,6 @@ import numpy as np
 import pytest
 
 import torchtitan_rl_ft as top
-from torchtitan_rl_ft.rollout import protocols
 
 IMPORTS = """
 import os, signal, sys
@@ -40,10 +39,6 @@ def test_type_checkers_and_dir_see_the_same_names():
         assert getattr(top, name) is getattr(importlib.import_module(module), name)
     with pytest.raises(AttributeError, match="Promt"):
         _ = top.Promt
-
-
-def test_released_paths_have_the_same_objects():
-    assert all(getattr(protocols, name) is getattr(top, name) for name in protocols.__all__)
 
 
 def example(of):

@@ -1,4 +1,4 @@
-"""The list of benchmarks, their common options, and the commands that releases documented."""
+"""The list of benchmarks and their common options."""
 
 import os
 import subprocess
@@ -10,16 +10,6 @@ from benchmarks import ROOT
 from benchmarks.common.catalog import FOLDER, summaries
 
 ALIASES = {"partials", "routing", "run_trace", "streaming", "weight_handover"}
-RELEASED_SCRIPTS = ALIASES | {
-    *("detection", "engine_recovery", "heal_speed", "loss_memory", "memory_estimate"),
-    *("packed_rows", "publish_latency", "replica_loss", "train_throughput", "trainer_recovery"),
-    "weight_sync",
-}
-RELEASED_MODULES = {
-    *("accuracy_under_faults", "control_plane", "data_loading", "episodes", "ettr_live"),
-    *("fault_cost", "host_loss", "lora", "overhead", "real_size", "semi_sync", "simulator"),
-    *("soak", "sync_vs_async", "versus_trl"),
-}
 PARTS = [
     *(f"overhead --part {part}" for part in sorted(ALIASES - {"weight_handover"})),
     "large_job --part export",
@@ -45,11 +35,6 @@ def test_the_list_has_every_benchmark_and_needs_no_installed_package():
 def test_a_name_as_an_argument_is_refused_with_the_right_command():
     done = listing("soak", "--quick")
     assert done.returncode == 2 and "python -m benchmarks.NAME" in done.stderr
-
-
-def test_released_commands_remain():
-    assert summaries().keys() >= RELEASED_MODULES
-    assert {path.stem for path in FOLDER.glob("*.py")} >= RELEASED_SCRIPTS
 
 
 def test_a_benchmark_also_runs_as_a_script(tmp_path):

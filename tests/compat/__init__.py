@@ -1,1 +1,1 @@
-"""What the releases offered and stored. See "Compatibility" in CONTRIBUTING.md."""
+"""What the releases stored. See "Compatibility" in CONTRIBUTING.md."""

@@ -1,8 +1,8 @@
-"""Writes the pins of a release. Run it with a checkout of that release, never with later code:
+"""Records what a release stores. Run it with a checkout of that release, never with later code:
 
 PYTHONPATH=CHECKOUT:CHECKOUT/tests/support:tests python -P -m compat.record COMMIT PART...
 
-The parts are `run`, `interface` and `outputs`.
+The parts are `run`, `cluster` (cluster.json and nodes.jsonl) and `completed_mirror`.
 """
 
 import itertools
@@ -20,7 +20,6 @@ from PIL import Image
 
 import torchtitan_rl_ft
 
-from . import surface
 from .harness import (
     PLACEHOLDERS,
     Workspace,
@@ -31,16 +30,9 @@ from .harness import (
     rewrite,
     unpack,
 )
-from .releases import FIFTH, FIRST, FOURTH, RELEASES, THIRD
+from .releases import FIFTH, FIRST, FOURTH, RELEASES, SIXTH, THIRD
 from .resumed_job import resume
 
-# Fields of a live job whose presence depends on timing, or whose names are messages.
-VOLATILE = re.compile(
-    r"\.(metrics|faults|dropped|data|head|longest_s|lost_s|recoveries\[\]|thumbnails)\.|^\.phase_s\."
-    r"|events\[\]\.(cause|failing|new|old|phase|step|version)|time/(attach|starting|heal)"
-)
-# In the other documents of a live job a value may be null for a moment, so only names are pinned.
-TYPED = (".jsonl", ".json", "serving /v1/generate")
 CHAT_TEMPLATE = "{% for m in messages %}{{ m.content }}{% endfor %}>"
 LOCAL = shutil.ignore_patterns(
     *("logs", "phases", "serving", "state", "__pycache__", "*.lock", "*.log", "token"),
@@ -53,12 +45,12 @@ def record_run(workspace):
     write_inputs(workspace)
     workspace.env["XDG_CACHE_HOME"] = str(workspace.path / "cache")  # the run names its entries
     workspace.start_job()
-    if workspace.release in (THIRD, FOURTH, FIFTH):
+    if workspace.release in (THIRD, FOURTH, FIFTH, SIXTH):
         workspace.wait_for(lambda: holds_episodes(workspace))
         (workspace.path / "hold").unlink()
     else:
         workspace.wait_for((workspace.run / "rollouts/6.safetensors").exists)
-    if workspace.release in (FOURTH, FIFTH):
+    if workspace.release in (FOURTH, FIFTH, SIXTH):
         workspace.wait_for(lambda: has_uploaded(workspace, step=4))
     process = psutil.Process(workspace.job.pid)
     (supervisor,) = process.children() if workspace.release.script else [process]
@@ -84,8 +76,9 @@ def has_uploaded(workspace, step):
 
 
 def write_inputs(workspace):
-    if workspace.release is FIFTH:
-        shutil.copytree(Path(__file__).with_name("script_job"), workspace.path, dirs_exist_ok=True)
+    if workspace.release in (FIFTH, SIXTH):
+        files = "script_job" if workspace.release is FIFTH else "settings_job"
+        shutil.copytree(Path(__file__).with_name(files), workspace.path, dirs_exist_ok=True)
         (workspace.path / "hold").touch()
         write_vision_model(workspace.path / "model")
         write_pictured_rows(workspace.path)
@@ -166,20 +159,9 @@ def without_owner(member):
     return member.replace(uid=0, gid=0, uname="", gname="", deep=False)
 
 
-def record_interface(workspace):
-    release, output = workspace.release, workspace.output
-    store(release, "flags", {name: surface.flags(output, name) for name in release.commands})
-    sections = re.findall(r"^\[(\w+)\]", output("help"), re.M)
-    store(release, "keys", {k: v for s in sections for k, v in surface.keys(output, s).items()})
-    base, *_ = jobs = [surface.values(workspace, config) for config in release.configs]
-    store(release, "values", {key: [job[key] for job in jobs] for key in base})
-    # The names are those of the release's documentation; only their signatures are recorded.
-    store(release, "python", {name: surface.parameters(name) for name in release.pinned("python")})
-    if release is not FIRST:  # which had neither message types nor clusters
-        store(release, "messages", {n: surface.message(n) for n in release.pinned("messages")})
-        record_cluster_plan(release)
-    if "nodes" in release.commands:
-        record_nodes(release)
+def record_cluster(workspace):
+    record_cluster_plan(workspace.release)
+    record_nodes(workspace.release)
 
 
 def record_cluster_plan(release):
@@ -214,39 +196,17 @@ def record_nodes(release):
     record.sync()
 
 
-def record_outputs(workspace):
-    release = workspace.restore().release
-    stored = surface.documents(workspace)
-    store_fields(release, "stored_fields", {t: surface.fields(d) for t, d in stored.items()})
-    if "eval" in release.commands:
-        scored = workspace.json("eval", "run", "--samples", "1")
-        store_fields(release, "eval_fields", {"eval": stable(".json", surface.fields(scored))})
-    job = resume(workspace)
-    live = {title: stable(title, surface.fields(d)) for title, d in job.documents.items()}
-    store_fields(release, "live_fields", live)
-    occasional = re.compile("time_(publish|checkpoint|attach|starting|heal)")
-    metrics = {name: kind for name, kind in job.prometheus.items() if not occasional.search(name)}
-    store(release, "prometheus", metrics)
-    if release is FOURTH:
-        archive(workspace, "mirror", "completed_mirror")
-
-
-def stable(title, paths):
-    return {p for p in paths if not VOLATILE.search(p) and (title.endswith(TYPED) or ":" not in p)}
-
-
-def store_fields(release, name, documents):
-    pins = {title: surface.leaves(paths) for title, paths in documents.items()}
-    (release.folder / f"{name}.json").write_text(json.dumps(pins, indent=1) + "\n")
-
-
-def store(release, name, table):
-    rows = ",\n".join(f" {json.dumps(key)}: {json.dumps(value)}" for key, value in table.items())
-    (release.folder / f"{name}.json").write_text(f"{{\n{rows}\n}}\n")
+def record_completed_mirror(workspace):
+    resume(workspace.restore())
+    archive(workspace, "mirror", "completed_mirror")
 
 
 if __name__ == "__main__":
-    parts = {"run": record_run, "interface": record_interface, "outputs": record_outputs}
+    parts = {
+        "run": record_run,
+        "cluster": record_cluster,
+        "completed_mirror": record_completed_mirror,
+    }
     chosen = {release.commit: release for release in RELEASES}[sys.argv[1]]
     for part in sys.argv[2:]:
         with tempfile.TemporaryDirectory() as folder, Workspace(Path(folder), chosen) as workspace:

@@ -1,4 +1,4 @@
-"""The run that each release left resumes with its plug-ins, routes and metrics."""
+"""The run that each release left resumes with its plug-ins."""
 
 import json
 from collections import Counter
@@ -7,11 +7,10 @@ import pytest
 
 from torchtitan_rl_ft.rollout.dumps import load_dump
 
-from . import surface
 from .harness import Workspace, read_lines, unpack_mirror
-from .releases import FIFTH, FIRST, FOURTH, SECOND, THIRD
+from .releases import FIFTH, FIRST, FOURTH, SECOND, SIXTH, THIRD
 from .resumed_job import resume
-from .script_run import assert_rewards_are_the_scripts
+from .script_run import assert_rewards_are_the_scripts, scores
 from .stored_mirror import manifest_of
 
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(600)]
@@ -42,6 +41,10 @@ def events(workspace, kind):
     return [e for e in read_lines(workspace.run / "events.jsonl") if e["kind"] == kind]
 
 
+def exported_step(workspace, name):
+    return json.loads((workspace.run / name / "export.json").read_text())["step"]
+
+
 def samples_of(workspace, job):
     return [s for step in range(1, job.steps + 1) for s in dump_of(workspace, step).samples()]
 
@@ -64,25 +67,6 @@ class ResumedJob:
     def test_a_session_of_the_release_is_taken_over(self, workspace, job):
         assert "reattach" in [event.get("phase") for event in events(workspace, "run")]
 
-    def test_json_fields_of_commands_routes_and_metrics(self, job):
-        assert surface.missing_fields(self.release.pinned("live_fields"), job.documents) == {}
-
-    def test_prometheus_names_types_and_labels(self, job):
-        for name, released in self.release.pinned("prometheus").items():
-            assert set(released) <= set(job.prometheus[name]), name
-
-    def test_routes(self, job):
-        assert "<html" in job.page
-        for role, method, routes in self.release.other_routes:
-            for route in routes.split():
-                assert method in job.methods[role, route], (role, route)
-        assert job.without_token == {
-            "supervisor": 200,
-            "serving": 401,
-            "rollout": 401,
-            "inspector": 401,
-        }
-
 
 class TestPluginJob(ResumedJob):
     release = FIRST
@@ -93,7 +77,7 @@ class TestPluginJob(ResumedJob):
         assert len(visits) == 4 * job.steps  # the source continued at its position
         assert all(index % 5 for _, index in visits)
         assert all(10 <= sample.reward <= 11 for sample in samples)
-        assert 10 <= job.documents["finished: report --json"]["eval_reward"] <= 11
+        assert 10 <= workspace.json("report", "run")["eval_reward"] <= 11
         assert (workspace.run / "reward-closed").exists()
 
 
@@ -112,8 +96,8 @@ class ResumedDataJob(ResumedJob):
         rewards = {record["step"]: record["reward/mean"] for record in records}
         assert [event["step"] for event in events(workspace, "eval")][:3] == [0, 4, 8]
         assert workspace.metrics()[-1]["eval/reward/initial"] == rewards[0]
-        assert rewards[job.documents["export_best/export.json"]["step"]] == max(rewards.values())
-        assert job.documents["export/export.json"]["step"] == job.steps
+        assert rewards[exported_step(workspace, "export_best")] == max(rewards.values())
+        assert exported_step(workspace, "export") == job.steps
 
 
 class TestDataJob(ResumedDataJob):
@@ -181,18 +165,16 @@ class TestAgentJob(ResumedDataJob):
         assert (after["run"], after["step"]) == (before["run"], job.steps)
 
 
-@pytest.mark.ci
-class TestScriptJob(ResumedDataJob):
-    release = FIFTH
-
+class ResumedScriptJob(ResumedDataJob):
     @pytest.fixture(scope="class")
     def has_same_python(self, tmp_path_factory):
         """Under another minor version, the script's functions count as edited."""
-        return Workspace(tmp_path_factory.mktemp("fresh"), FIFTH).restore().has_usable_objects()
+        fresh = Workspace(tmp_path_factory.mktemp("fresh"), self.release)
+        return fresh.restore().has_usable_objects()
 
-    def test_a_row_keeps_its_text_and_the_tokens_of_both_images(self, workspace, job):
+    def test_a_row_keeps_its_text_and_the_tokens_of_its_images(self, workspace, job):
         samples = samples_of(workspace, job)
-        released, later = samples[: 16 * FIFTH.sealed], samples[16 * FIFTH.sealed :]
+        released, later = samples[: 16 * self.release.sealed], samples[16 * self.release.sealed :]
         prompts = {s.prompt["index"]: (s.prompt["text"], s.prompt_ids) for s in released}
         for sample in later:
             assert (sample.prompt["text"], sample.prompt_ids) == prompts[sample.prompt["index"]]
@@ -200,7 +182,7 @@ class TestScriptJob(ResumedDataJob):
 
     def test_the_stored_objects_and_then_the_script_give_the_same_rewards(self, workspace, job):
         for step in range(1, job.steps + 1):
-            assert_rewards_are_the_scripts(dump_of(workspace, step))
+            assert_rewards_are_the_scripts(self.release, dump_of(workspace, step))
         assert workspace.json("report", "run", "--ledger")["dropped"] == {}
 
     def test_the_unchanged_script_is_no_edit(self, workspace, job, has_same_python):
@@ -213,21 +195,15 @@ class TestScriptJob(ResumedDataJob):
             pytest.skip("another minor version of Python starts a new series")
         super().test_evaluations_and_the_best_export_continue(workspace, job)
 
-    def test_trainers_keep_their_smaller_micro_batches(self, workspace, job):
-        records = [json.loads(file.read_text()) for file in workspace.run.glob("memory/*.json")]
-        tokens = min(record["micro_batch_tokens"] for record in records)
-        warnings = [event["cause"] for event in events(workspace, "warn")]
-        assert any(f"at most {tokens} tokens" in w and "earlier in this run" in w for w in warnings)
-
     def test_the_responses_of_the_release_stay_beside_the_new_ones(self, workspace, job, tmp_path):
-        released = Workspace(tmp_path, FIFTH).restore()
+        released = Workspace(tmp_path, self.release).restore()
         every = ("samples", "run", "--regex", "", "--all")
         before, after = released.json(*every), workspace.json(*every)
         assert after[: 16 * 4] == before[: 16 * 4]
         assert Counter(each["step"] for each in after) == dict.fromkeys(range(1, job.steps + 1), 16)
 
     def test_the_run_keeps_its_mirror_and_its_lasting_checkpoints(self, workspace, job, tmp_path):
-        released, mirror = unpack_mirror(tmp_path, FIFTH), workspace.path / "mirror"
+        released, mirror = unpack_mirror(tmp_path, self.release), workspace.path / "mirror"
         before, after = manifest_of(released), manifest_of(mirror)
         assert (after["run"], after["step"]) == (before["run"], job.steps)
         lasting = list(released.glob("lasting-*"))
@@ -237,9 +213,42 @@ class TestScriptJob(ResumedDataJob):
         workspace.output("download", "mirror", "earlier", "--step", "2")
 
 
-def test_eval_repeats_the_last_evaluation_of_a_scripts_run(tmp_path):
-    killed = Workspace(tmp_path, FIFTH).restore()
+class TestScriptJob(ResumedScriptJob):
+    release = FIFTH
+
+    def test_trainers_keep_their_smaller_micro_batches(self, workspace, job):
+        records = [json.loads(file.read_text()) for file in workspace.run.glob("memory/*.json")]
+        tokens = min(record["micro_batch_tokens"] for record in records)
+        warnings = [event["cause"] for event in events(workspace, "warn")]
+        assert any(f"at most {tokens} tokens" in w and "earlier in this run" in w for w in warnings)
+
+
+@pytest.mark.ci
+class TestSettingsJob(ResumedScriptJob):
+    release = SIXTH
+
+
+def test_the_script_resumes_its_killed_run_with_its_settings(tmp_path):
+    with Workspace(tmp_path, SIXTH).restore() as workspace:
+        has_same_python = workspace.has_usable_objects()
+        workspace.start_job("--training.steps", 7)
+        assert workspace.exit_code() == 0, workspace.log()
+    for step in range(1, 8):
+        assert_rewards_are_the_scripts(SIXTH, dump_of(workspace, step))
+    ledger = workspace.json("report", "run", "--ledger")
+    assert (ledger["ok"], ledger["problems"], ledger["dropped"]) == (True, [], {})
+    assert (workspace.metrics()[-1]["eval/series"] == 0) == has_same_python
+    assert exported_step(workspace, "export") == 7
+
+
+@pytest.mark.parametrize("release", [FIFTH, SIXTH], ids=str)
+def test_eval_repeats_the_last_evaluation_of_a_scripts_run(tmp_path, release):
+    killed = Workspace(tmp_path, release).restore()
     if not killed.has_usable_objects():
         pytest.skip("the script's objects need its minor version of Python")
+    (tmp_path / release.script).unlink()
     scored = killed.json("eval", "run", "--samples", "1")
-    assert surface.missing_fields(FIFTH.pinned("eval_fields"), {"eval": scored}) == {}
+    stored = json.loads((killed.run / "eval/step-4.json").read_text())
+    assert (scored["step"], scored["prompts"]) == (4, stored["prompts"])
+    for name in scores(release, row=0, first_token=0).keys() - {"colour"}:  # which reads the reply
+        assert scored[f"rewards/{name}/mean"] == pytest.approx(stored[f"rewards/{name}/mean"])

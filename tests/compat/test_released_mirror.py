@@ -8,7 +8,7 @@ import pytest
 from torchtitan_rl_ft.rollout.dumps import load_dump
 
 from .harness import Workspace, unpack_mirror
-from .releases import FIFTH, FOURTH
+from .releases import FIFTH, FOURTH, SIXTH
 from .script_run import assert_rewards_are_the_scripts
 from .stored_mirror import manifest_of
 
@@ -53,18 +53,39 @@ def test_the_killed_run_continues_and_is_uploaded(workspace, tmp_path_factory, s
     assert content(export) == content(workspace.run / "export")
 
 
-def test_the_unchanged_script_continues_its_run_at_another_path(tmp_path, tmp_path_factory):
-    lost = Workspace(tmp_path_factory.mktemp("lost"), FIFTH).restore()
+@pytest.mark.parametrize("release", [FIFTH, SIXTH], ids=str)
+def test_the_unchanged_script_continues_its_run_at_another_path(
+    tmp_path, tmp_path_factory, release
+):
+    lost = Workspace(tmp_path_factory.mktemp("lost"), release).restore()
     if not lost.has_usable_objects():
         pytest.skip("under another minor version of Python, the script is another experiment")
-    with Workspace(tmp_path, FIFTH) as workspace:
-        released = manifest_of(mirror := unpack_mirror(tmp_path, FIFTH))
+    with Workspace(tmp_path, release) as workspace:
+        released = manifest_of(mirror := unpack_mirror(tmp_path, release))
         workspace.start_job("--training.steps", 5)
         assert workspace.exit_code() == 0, workspace.log()
     before, after = (load_dump(w.run / "rollouts/5.safetensors") for w in (lost, workspace))
     assert [s.prompt_ids for s in after.samples()] == [s.prompt_ids for s in before.samples()]
-    assert_rewards_are_the_scripts(after)
+    assert_rewards_are_the_scripts(release, after)
     assert (manifest_of(mirror)["run"], manifest_of(mirror)["step"]) == (released["run"], 5)
+
+
+def test_the_settings_of_a_script_are_not_lost_with_its_machine(tmp_path):
+    """A mirror holds no settings, and says that the run needs them."""
+    with Workspace(tmp_path, SIXTH) as workspace:
+        unpack_mirror(tmp_path, SIXTH)
+        workspace.output("download", "mirror", "run")
+        workspace.start("run", "--run-folder", "run", "--rl.reward", "grading:bonus")
+        assert workspace.exit_code() == 2 and "had settings" in workspace.log(), workspace.log()
+
+
+def test_an_edited_reward_may_continue_a_mirror_that_records_no_code(workspace):
+    unpack_mirror(workspace.path)
+    reward = workspace.path / "reward.py"
+    assert "/ 3" in reward.read_text()
+    reward.write_text(reward.read_text().replace("/ 3", "/ 30"))
+    done = workspace.command("check", "job.toml", "--job.dump_folder", "run")
+    assert done.returncode == 0 and "continues from" in done.stderr, done.stderr
 
 
 def test_another_experiment_is_refused(workspace):

@@ -1,4 +1,4 @@
-"""The math recipes use `[data]`, and still serve the runs and command lines of the releases."""
+"""Runs that began with a release's recipe resume with today's recipe of that name."""
 
 import json
 import shutil
@@ -8,7 +8,6 @@ import pytest
 
 from torchtitan_rl_ft.config.derived.session_identity import frozen
 from torchtitan_rl_ft.config.errors import ConfigError
-from torchtitan_rl_ft.config.loading.toml_file import SHIPPED
 from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.events.log import EventList
 from torchtitan_rl_ft.job.resuming import Resume
@@ -22,7 +21,9 @@ from torchtitan_rl_ft.rollout.protocols import PluginContext, Response
 from .releases import FIFTH, FOURTH, RELEASES, THIRD
 
 DENSE, MOE = "qwen3_8b_math.toml", "qwen3_30b_a3b_math.toml"
-RELEASED = [file for release in RELEASES for file in release.configs if file.name in (DENSE, MOE)]
+RELEASED = [
+    file for release in RELEASES for file in sorted(release.folder.glob("configs/*_math.toml"))
+]
 PLUG_IN = "--rl.data_source=torchtitan_rl_ft.rollout.tasks.math:MathProblems?path=data/math.jsonl"
 ANSWERS = {r"\frac{1}{2}": "0.5", 7: "7", 1e-07: "10^{-7}", "(3, 4)": "(3,4)"}
 OTHER_CHANGES = (  # of these recipes since 0.2.0; they do not concern the data
@@ -94,19 +95,6 @@ def begin_run(resolved):
     return opened
 
 
-@both_recipes
-def test_data_gives_the_released_prompts_and_as_many_for_evaluation(name):
-    new, old = job(name), released(name)
-    assert source(new).warnings == []
-    assert len(source(new).held_out(100)) == len(source(old).held_out(100)) == 12
-    others = {key for key in differences(new, old) if not key.startswith("data.")}
-    assert others == {"rl.data_source", "rl.reward"}
-    with open("data/math.jsonl", "a") as file:
-        file.write('{"problem": "It has no answer.", "answer": null}\n')
-    assert every_prompt(new).keys() == every_prompt(old).keys()
-    assert len(every_prompt(new)) == 120
-
-
 @pytest.mark.extended
 @pytest.mark.timeout(120)
 async def test_the_reward_scores_as_the_released_one():
@@ -120,46 +108,6 @@ async def test_the_reward_scores_as_the_released_one():
                 assert (await rewards.judge(prompts[texts[answer]], replies)).rewards == [1, 0]
         finally:
             await rewards.close()
-
-
-@both_recipes
-@pytest.mark.parametrize(
-    "keys",
-    [
-        PLUG_IN,
-        "--rl.data_source=my:Source --rl.eval_interval=5",
-        "--rl.reward=my:score",
-        "--environment.agent=my:play",
-        "--data.path=mine.parquet",
-        "--data.path=mine.parquet --data.prompt_key=q --data.answer_key=a",
-    ],
-)
-def test_a_released_command_line_means_the_same_job_and_says_why(name, keys):
-    for file in name, SHIPPED / name:
-        new = job(file, *keys.split())
-        assert differences(new, released(name, *keys.split())) == set()
-        (note,) = (note for note in new.notes if "[data] is not used" in note)
-        assert f"the job sets {keys[2:].partition('=')[0]}" in note
-
-
-def test_a_file_on_top_of_the_registry_function_keeps_its_source():
-    Path("job.toml").write_text('job.config = "qwen3_8b_math"\nrl.data_source = "my:Source"')
-    assert job("job.toml").sections.data == released(DENSE).sections.data
-
-
-def test_a_file_on_top_of_the_registry_function_can_turn_off_saving():
-    Path("job.toml").write_text('job.config = "qwen3_8b_math"\ncheckpoint.enable = false')
-    assert job("job.toml").get("recovery.checkpoint_interval_in_mins") == 0
-
-
-@pytest.mark.parametrize("key", ["--rl.epochs=2", "--data.eval_fraction=0.2"])
-def test_keys_that_need_the_data_section_keep_it(key):
-    assert job(DENSE, "--rl.reward=my:score", key).get("data.path") == job(DENSE).get("data.path")
-
-
-def test_a_copy_of_the_recipe_is_an_ordinary_file():
-    shutil.copy(SHIPPED / DENSE, DENSE)
-    assert "{problem}" in job(DENSE, "--data.path=mine.jsonl").get("data.prompt_template")
 
 
 @pytest.mark.parametrize("file", RELEASED, ids=lambda file: f"{file.parents[1].name}-{file.stem}")

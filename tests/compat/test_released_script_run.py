@@ -1,4 +1,4 @@
-"""The formats that are new in 0e9b90f still open. test_released_job.py resumes that run."""
+"""What the scripts' runs stored still opens. test_released_job.py resumes those runs."""
 
 import base64
 import io
@@ -19,7 +19,7 @@ from torchtitan_rl_ft.run_folder import INPUTS_ENV
 
 from .harness import read_lines
 from .in_process import InProcessWorkspace
-from .releases import FIFTH
+from .releases import FIFTH, SIXTH
 from .script_run import assert_rewards_are_the_scripts, row_of, scores
 
 CALL_THE_OBJECTS = """
@@ -34,11 +34,13 @@ found["lambda"] = find("a test", "lambda")(numpy.array([2.0, 5.0])).tolist()
 found["loss"] = find("a test", "loss")(types.SimpleNamespace(ratio=2, advantage=3))
 print(json.dumps(found))
 """
+SEEN = {FIFTH: ("image", "mask"), SIXTH: ("image",)}
+"""The columns whose images the model sees."""
 
 
-@pytest.fixture
-def killed(tmp_path):
-    return InProcessWorkspace(tmp_path, FIFTH).restore()
+@pytest.fixture(params=[FIFTH, SIXTH], ids=str)
+def killed(request, tmp_path):
+    return InProcessWorkspace(tmp_path, request.param).restore()
 
 
 def dumps(killed):
@@ -54,7 +56,7 @@ def test_image_tokens_lead_to_the_files_in_the_pack_and_in_the_dumps(killed):
         for sample in dump.samples():
             row = row_of(sample.prompt["text"])
             images = [image for _, image in find_images(sample.prompt_ids)]
-            for name, image in zip(("image", "mask"), images, strict=True):
+            for name, image in zip(SEEN[killed.release], images, strict=True):
                 file = (killed.path / f"pictures/{name}-{row}.png").read_bytes()
                 assert read_image(killed.run / "images", image.digest) == file
                 assert dump.images[image.digest] == file
@@ -63,14 +65,14 @@ def test_image_tokens_lead_to_the_files_in_the_pack_and_in_the_dumps(killed):
 
 def test_responses_are_those_of_the_batches(killed):
     for step, dump in enumerate(dumps(killed), 1):
-        assert_rewards_are_the_scripts(dump)
+        assert_rewards_are_the_scripts(killed.release, dump)
         shown = killed.json("samples", "run", "--step", step)
         shown.sort(key=lambda each: (each["group"], each["sample"]))
         samples = sorted(dump.samples(), key=lambda each: (each.group_id, each.episode))
         for record, sample in zip(shown, samples, strict=True):
             text = sample.prompt["text"]
             assert (record["prompt"], record["reward"]) == (text, sample.reward)
-            assert record["rewards"] == scores(row_of(text), sample.output_ids[0])
+            assert record["rewards"] == scores(killed.release, row_of(text), sample.output_ids[0])
 
 
 def test_the_saved_page_has_every_step_with_its_thumbnails(killed):
@@ -79,7 +81,7 @@ def test_the_saved_page_has_every_step_with_its_thumbnails(killed):
     assert [each["step"] for each in steps] == [1, 2, 3, 4, 5]
     stored = read_lines(killed.run / "responses/step-5.jsonl")
     best = max(stored, key=lambda record: record["reward"])
-    assert len(best["thumbnails"]) == 2
+    assert len(best["thumbnails"]) == len(SEEN[killed.release])
     for thumbnail in best["thumbnails"].values():
         assert Image.open(io.BytesIO(base64.b64decode(thumbnail))).height == 24
         assert thumbnail in json.dumps(steps[-1])
@@ -95,6 +97,7 @@ def test_the_kept_code_and_rows(killed, monkeypatch):
     assert [data[i].answer for i in range(len(data))] == [row["answer"] for row in rows]
 
 
+@pytest.mark.parametrize("killed", [FIFTH], indirect=True, ids=str)
 def test_the_stored_objects_compute_what_the_script_did(killed):
     if not killed.has_usable_objects():
         pytest.skip("the script's objects need its minor version of Python")
@@ -102,7 +105,7 @@ def test_the_stored_objects_compute_what_the_script_did(killed):
     env = killed.env | {INPUTS_ENV: str(killed.run / "inputs/job-1")}
     command = [sys.executable, "-c", CALL_THE_OBJECTS]
     found = json.loads(subprocess.check_output(command, env=env, cwd=killed.path))
-    assert found == scores(row=3, first_token=5) | {"lambda": [0, 3], "loss": -6}
+    assert found == scores(FIFTH, row=3, first_token=5) | {"lambda": [0, 3], "loss": -6}
 
 
 @pytest.mark.parametrize("step", [2, 4])

@@ -1,16 +1,9 @@
 """A user's plug-ins, written against the documentation of release 0.1.0."""
 
-from dataclasses import dataclass
 from pathlib import Path
 
 from torchtitan_rl_ft.rollout.protocols import Prompt
 from torchtitan_rl_ft.rollout.tasks import sorting
-
-
-@dataclass
-class GreetingSection:
-    text: str = "hello"
-    """What to say."""
 
 
 class Questions:
