@@ -212,6 +212,32 @@ async def test_a_reward_that_asks_without_end_is_late(job, monkeypatch):
     assert "timed out" in judged.scores["f"][0].error and len(job.serving.requests) <= 5
 
 
+@pytest.mark.parametrize(
+    ("text", "max_tokens", "error"),
+    [
+        ("Yes, because", None, "was cut: it reached its limit"),
+        ("Yes, or rather", 17, "limit of 17 tokens. Raise max_tokens"),
+        ("<think>Yes", 4, "while thinking"),
+        ("Yes, they", 4, None),
+    ],
+)
+async def test_a_cut_reply_is_no_verdict(job, text, max_tokens, error):
+    async def generate(request, on_chunks):
+        ids = job.serving.codec.encode(text)
+        return [Sample(ids, [0.0] * len(ids), [0] * len(ids), "length")]
+
+    job.serving.generate, resolved = generate, job.resolved()
+    frozen = FrozenGroups(resolved.sections, job.serving, EventList())
+    question = {"group": "judge", "messages": [{"role": "user", "content": "Use <think>. Good?"}]}
+    question |= {"max_tokens": max_tokens, "chat_template_kwargs": {}}
+    asking = Judges(resolved, job.warnings.append, frozen).answer(json.dumps(question).encode())
+    if error:
+        with pytest.raises(JudgeError, match=error):
+            await asking
+    else:
+        assert await asking == text
+
+
 async def test_a_question_that_keeps_crashing_engines_is_given_up(job):
     job.serving.error = GenerationFailed("the prompt crashes its engine")
     judged = await job.score(job.resolved("def f(p, r): return int(judge.ask(r))"), "a")

@@ -36,7 +36,7 @@ the flag after each call."""
 
 
 class JudgeError(Exception):
-    """The error for a question that the judge cannot answer, for example because it is too long.
+    """The error for a question that is too long or malformed, or whose reply was cut off.
 
     A judge that is down does not cause this error. The question then waits for it.
     """
@@ -77,13 +77,15 @@ class Judge:
         Args:
             messages: The text of one user message, or messages with "role" and "content". The
                 judge continues a final assistant message.
-            max_tokens: The most tokens of the reply. By default 1024, or as many as fit.
+            max_tokens: The most tokens of the reply. By default 1024, or as many as fit. A limit of
+                up to 16 asks for the first words, so it may cut the reply outside a thought.
 
         Returns:
             The text of the reply, which is decoded greedily.
 
         Raises:
-            JudgeError: The question is too long or malformed, or is asked outside a reward.
+            JudgeError: The question is too long or malformed, or is asked outside a reward. Or the
+                limit has cut the reply, which then has no verdict.
         """
         tickets = _tickets()
         blocks = _in_event_loop()

@@ -39,6 +39,9 @@ if TYPE_CHECKING:
 
 DEFAULT_MAX_TOKENS = 1024
 
+FIRST_WORDS_TOKENS = 16
+"""A `max_tokens` up to this asks for the first words of a reply, such as a yes or a no."""
+
 
 class _Message(msgspec.Struct):
     role: Literal["system", "developer", "user", "assistant", "tool"]
@@ -167,11 +170,21 @@ class Judges:
             (reply,) = await frozen.generate(request)
         except GenerationFailed as e:
             raise JudgeError(f"Judge({model.name!r}) cannot answer a question: {e}") from e
-        if reply.finish_reason == "length" and prompt.max_tokens is None:
-            cause = f"a reply of Judge({model.name!r}) was cut at {limit} tokens: pass max_tokens"
-            if self._once.first((model.name, "cut")):
-                self._warn(cause)
-        return model.codec.response_text(reply.output_ids)
+        text = model.codec.response_text(reply.output_ids)
+        if reply.finish_reason != "length":
+            return text
+        cut = f"a reply of Judge({model.name!r}) was cut: it reached its limit of {limit} tokens"
+        if model.codec.last_turn.thinking(prompt.ids).after(text).opened:
+            raise JudgeError(
+                f"{cut} while thinking. Raise max_tokens, or turn off the judge's thinking with "
+                "chat_template_kwargs"
+            )
+        if prompt.max_tokens is None or prompt.max_tokens > FIRST_WORDS_TOKENS:
+            raise JudgeError(
+                f"{cut}. Raise max_tokens, or set it to at most {FIRST_WORDS_TOKENS} if you read "
+                "only the first words"
+            )
+        return text
 
     def _note(self, prompt: _Prompt) -> None:
         model, key = prompt.model, "rollout.max_response_tokens"
