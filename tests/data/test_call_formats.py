@@ -178,6 +178,7 @@ def assert_second_answer(model, first_reply, reply, answer):
     assert state.turns[-1].message["content"] == answer
     prompt = model.text(dialogue.prompt_ids)
     assert after_thinking(state.last_text(prompt), prompt) == answer
+    assert after_thinking(state.open_thought() + state.last_text(prompt)) == answer
     assert state.last_text(prompt).count("</think>") <= 1
 
 

@@ -153,6 +153,28 @@ def test_thinking_that_the_template_opened_must_be_closed(reward):
 
 
 @pytest.mark.parametrize("reward", [math, exact_match])
+@pytest.mark.parametrize(
+    ("text", "score"),
+    [
+        ("First, 9 * 2 = 18, and to that we must still add the", 0),
+        ("The answer is 18", 0),
+        ("9 * 2", 0),
+        ("<think>9 * 2</think>18", 0),
+        ("#### 18", 0),
+        (r"\boxed{18", 0),
+        ("<answer>18", 0),
+        ("<answer>7</answer>\n#### 18", 0),
+        ("#### 18\n", 1),
+        (r"So \boxed{18}. Let me check that 9 * 2", 1),
+        ("<answer>#### 18</answer> Thank", 1),
+        ("18", 1),
+    ],
+)
+def test_a_cut_response_needs_a_complete_answer(reward, text, score):
+    assert reward(Prompt("?", "18"), Response(text, [], "length")) == score
+
+
+@pytest.mark.parametrize("reward", [math, exact_match])
 def test_a_missing_answer_is_not_the_text_none(reward):
     with pytest.raises(ValueError, match="data.answer_key"):
         reward(Prompt("?"), Response("None", [], "stop"))

@@ -6,6 +6,7 @@ from support.chat_models import save_tokenizer
 from tokenizers import Tokenizer, decoders, models
 
 from torchtitan_rl_ft.data.codec import Codec
+from torchtitan_rl_ft.data.last_turn import LastTurn
 from torchtitan_rl_ft.data.stop_strings import StopStrings
 from torchtitan_rl_ft.engines.client import EngineUnreachable
 from torchtitan_rl_ft.rollout.episode import Episode
@@ -48,6 +49,15 @@ def test_a_single_turn_and_its_preview_keep_the_string(tmp_path, prompt, kept):
     assert previewed.token_ids == codec.encode(kept)
 
 
+async def test_a_string_does_not_count_in_a_thought_that_the_prompt_began_with_words():
+    sampling, held = {"max_new_tokens": 9, "stop": "ab"}, [Sample([IDS[1]], [-0.5], [7], "stop")]
+    prompt = [IDS[PIECES.index(piece)] for piece in ("d", "<think>", *"c" * 20)]
+    request = GenerateRequest("r", prompt, 1, sampling, [1], 60, held=held, stop_in_thinking=False)
+    stopper, (draft,) = Stopper(request, LastTurn(TOKENIZER, {EOS}, "d")), Progress(request).drafts
+    await stopper.settle({0: draft})
+    assert draft.finish_reason is None and stopper.for_engine(0) == ["</think>"]
+
+
 def engine_that_dies_after(tokens):
     async def script(engine, body, take):
         held, (asked,) = len(body["input_ids"][0]) - 2, body["sampling_params"]
@@ -70,7 +80,8 @@ async def generate(dies=None, held=None, in_thinking=False, **sampling):
     request = GenerateRequest(
         "r", [1, 1], 1, sampling, [1], 60.0, held=held, stop_in_thinking=in_thinking
     )
-    (sample,) = await bench.router.generate(request, stopper=Stopper(request, TOKENIZER, {EOS}))
+    stopper = Stopper(request, LastTurn(TOKENIZER, {EOS}, ""))
+    (sample,) = await bench.router.generate(request, stopper=stopper)
     assert sample.output_ids == IDS[: len(sample.logprobs)]
     return (len(sample.output_ids), sample.finish_reason), bench
 
@@ -86,7 +97,7 @@ async def test_an_engine_continues_to_the_end_tag_of_its_own_model():
     tokenizer = Tokenizer(models.WordLevel({"[THINK]": 0, "ab": 1}))
     sampling, held = {"max_new_tokens": 9, "stop": "ab"}, [Sample([1], [-0.5], [7], "stop")]
     request = GenerateRequest("r", [0], 1, sampling, [1], 60.0, held=held, stop_in_thinking=False)
-    stopper, (draft,) = Stopper(request, tokenizer, {EOS}), Progress(request).drafts
+    stopper, (draft,) = Stopper(request, LastTurn(tokenizer, {EOS}, "")), Progress(request).drafts
     await stopper.settle({0: draft})
     assert draft.finish_reason is None and stopper.for_engine(0) == ["[/THINK]"]
 

@@ -20,8 +20,9 @@ from tokenizers import Tokenizer
 from torchtitan_rl_ft.data.call_messages import shaped
 from torchtitan_rl_ft.data.call_tokens import RESULT_TOKENS
 from torchtitan_rl_ft.data.chat_template import ChatTemplate
+from torchtitan_rl_ft.data.last_turn import LastTurn, assistant_header
 from torchtitan_rl_ft.data.messages import Messages
-from torchtitan_rl_ft.data.stop_strings import StopStrings, opens_thinking
+from torchtitan_rl_ft.data.stop_strings import StopStrings
 from torchtitan_rl_ft.data.tool_calls import new_call
 from torchtitan_rl_ft.images.marks import MARK, marks_in, split
 from torchtitan_rl_ft.images.tokens import ImageTokens
@@ -98,6 +99,11 @@ class Codec:
         """
         return vision_of(self.folder) if self.folder else None
 
+    @functools.cached_property
+    def last_turn(self) -> LastTurn:
+        header = assistant_header(self.folder) if self.folder else ""
+        return LastTurn(self.tokenizer, set(self.end_ids).intersection(self.hidden_ids), header)
+
     def encode(self, text: str) -> list[int]:
         return self.tokenizer.encode(text, add_special_tokens=False).ids
 
@@ -145,14 +151,16 @@ class Codec:
         shown = list(itertools.filterfalse(self.hidden_ids.__contains__, ids))
         return self.tokenizer.decode(shown, skip_special_tokens=False)
 
-    def reply_text(self, ids: Sequence[int], prompt_ids: Sequence[int] = ()) -> str:
-        """Decode one reply, and cut the text after its first stop string.
+    def response(self, ids: Sequence[int], prompt_ids: Sequence[int], reason: str) -> Response:
+        """Return one reply as rewards get it, with its text cut after the first stop string.
 
         The last token can extend beyond the stop string, and that remainder is removed.
-        `prompt_ids` show whether the reply begins inside thinking tags, where stop strings do not
-        count.
+        `prompt_ids` show whether the reply begins inside a thought, where stop strings do not
+        count. `reason` is the sample's finish reason.
         """
-        return self._stops(self.stop, prompt_ids).cut(self.response_text(ids), keep=True)
+        thinking = self.last_turn.thinking(prompt_ids)
+        text = StopStrings(self.stop, thinking).cut(self.response_text(ids), keep=True)
+        return Response(text, ids, reason, open_thought=thinking.opened)
 
     def unknown_tokens(self, text: str) -> int:
         """Return how many tokens of `text` become the unknown token, because the vocabulary lacks
@@ -176,14 +184,11 @@ class Codec:
         ids = [*self.encode(text), *self.end_ids[:1]]
         length = next((n for n, i in enumerate(ids, 1) if i in self.end_ids), len(ids))
         ids = ids[:length]
-        stops = self._stops([*self.stop, *stop], prompt_ids)
+        stops = StopStrings([*self.stop, *stop], self.last_turn.thinking(prompt_ids))
         ids = ids[: stops.length(self.tokenizer, ids)]
         if not self.unknown_tokens(text):
             text = self.response_text(ids)
-        return Response(stops.cut(text, keep=True), ids, "stop")
-
-    def _stops(self, strings: Sequence[str], prompt_ids: Sequence[int]) -> StopStrings:
-        return StopStrings(strings, opens_thinking(self.tokenizer, prompt_ids))
+        return Response(stops.cut(text, keep=True), ids, "stop", open_thought=stops.thinking.opened)
 
 
 def _turn_end(folder: Path, tokenizer: Tokenizer, ends: Sequence[int]) -> list[int]:

@@ -32,7 +32,7 @@ from torchtitan_rl_ft.data.messages import Messages, structure
 from torchtitan_rl_ft.data.quoting import Quoter, clip
 from torchtitan_rl_ft.data.records import excerpt
 from torchtitan_rl_ft.data.rendering import Renderer
-from torchtitan_rl_ft.data.stop_strings import StopStrings, decode, opens_thinking
+from torchtitan_rl_ft.data.stop_strings import StopStrings, decode
 from torchtitan_rl_ft.data.thinking import END_TAGS, Thinking
 from torchtitan_rl_ft.data.tool_calls import ToolChoice, new_call, parse_reply, require_call
 from torchtitan_rl_ft.data.tool_template import ROLES, ToolTemplate
@@ -285,7 +285,7 @@ class Dialogue:
             opening_tag: Whether to begin the text with the thinking tag that the template has
                 already opened for this reply, if there is one.
         """
-        thinking = self._thinking_at(after)
+        thinking = self.thinking_at(after)
         text = StopStrings(stop, thinking).cut(self._codec.response_text(reply_ids), keep=False)
         text = StopStrings(self._codec.stop, thinking).cut(text, keep=True)
         return thinking.opened + text if opening_tag else text
@@ -300,7 +300,7 @@ class Dialogue:
         result is empty.
         """
         assumed = self._thinking.after_prompt(prompt).opened
-        real = self._thinking_at(after).opened
+        real = self.thinking_at(after).opened
         if assumed == real:
             return ""
         if real:
@@ -358,7 +358,7 @@ class Dialogue:
         ids = style.quoter.encode(text)
         return seen, ids[self._already_sampled(reply_ids, ids) :]
 
-    def _thinking_at(self, after: Sequence[int] | None) -> Thinking:
+    def thinking_at(self, after: Sequence[int] | None) -> Thinking:
         """Return the state of thinking at the start of a reply: whether the template has opened a
         thought.
 
@@ -377,7 +377,7 @@ class Dialogue:
             # The template's generation prompt (`opening`) may have text after the thinking tag, so
             # parse the whole of it.
             return self._thinking.after(opening)
-        return opens_thinking(self._codec.tokenizer, ids)
+        return self._codec.last_turn.thinking(ids)
 
     def _already_sampled(self, reply_ids: Sequence[int], ids: list[int]) -> int:
         """Return how many leading tokens of `ids` to skip, because the reply has already ended its

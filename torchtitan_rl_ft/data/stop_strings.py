@@ -10,8 +10,6 @@ from tokenizers import Tokenizer
 
 from torchtitan_rl_ft.data.thinking import END_TAGS, Thinking
 
-_OPENING_TOKENS = 16
-
 
 @dataclass(frozen=True)
 class StopStrings:
@@ -48,12 +46,6 @@ class StopStrings:
             for start, end in zip(edges[::2], edges[1::2], strict=True):
                 if (at := text.find(string, max(0, start - len(string) + 1), end)) >= 0:
                     yield at, at + len(string)
-
-
-def opens_thinking(tokenizer: Tokenizer, prompt_ids: Sequence[int]) -> Thinking:
-    """The model's tags, and the one with which the prompt ends, if any."""
-    text_ids = [i for i in prompt_ids[-_OPENING_TOKENS:] if i >= 0]  # the others are an image
-    return Thinking.of(tokenizer).after_prompt(decode(tokenizer, text_ids))
 
 
 def decode(tokenizer: Tokenizer, ids: Sequence[int]) -> str:

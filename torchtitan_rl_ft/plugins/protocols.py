@@ -120,6 +120,8 @@ class Response:
         messages: In an episode, all chat messages after the prompt. Each reply appears once, even
             if an agent repeats it in a later prompt.
         transcript: In an episode, the text of all of `token_ids`.
+        open_thought: The start tag, such as `<think>`, of a thought that the prompt has begun and
+            that the response continues. It is empty if the response begins outside a thought.
 
     Example:
         ```python
@@ -134,6 +136,7 @@ class Response:
     finish_reason: str
     messages: Sequence[dict[str, Any]] = field(default=(), hash=False)
     transcript: str = ""
+    open_thought: str = ""
 
 
 @dataclass(frozen=True)

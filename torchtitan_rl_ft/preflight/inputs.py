@@ -116,7 +116,8 @@ def check_inputs(resolved: Resolved, warn: Warn) -> str:
         inputs.check_advantages(warn)
         _check_types(inputs, warn)
         if not plays:
-            found |= _run(inputs, warn, _reward(inputs, inputs.codec.as_sampled(response), warn))
+            sampled = inputs.codec.as_sampled(response, found["prompt_ids"])
+            found |= _run(inputs, warn, _reward(inputs, sampled, warn))
     reset = f" ({len(found['prompt_ids'])} tokens; tools: {describe_tools(found)})" if plays else ""
     if found.get("error"):
         warn(printable(found["error"]))

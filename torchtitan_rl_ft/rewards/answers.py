@@ -30,7 +30,23 @@ _ESCAPE = re.compile(r"""\\(?:[\\'"/n]|x[0-9a-f]{2}|u[0-9a-fA-F]{4})""")
 
 def exact_match(prompt: Prompt, response: Response) -> float:
     """1 if the final answer is the same text as a reference answer, otherwise 0."""
-    return float(same_text(plain(prompt.answer), after_thinking(response.text, prompt.text)))
+    return float(same_text(plain(prompt.answer), finished_text(prompt, response)))
+
+
+def finished_text(prompt: Prompt, response: Response) -> str:
+    """The text in which to look for the final answer. It is empty if the response has none.
+
+    What a length limit has cut off could have changed the answer. So a cut response needs a marked
+    answer that is complete, or it must be nothing but the reference, as when the limit is the
+    length of an answer.
+    """
+    text = after_thinking(response.open_thought + response.text, prompt.text)
+    if response.finish_reason != "length":
+        return text
+    if (marked := marked_answer(text)) is None:
+        return text if text == response.text and same_text(plain(prompt.answer), text) else ""
+    is_complete = text.endswith("\n") or marked == marked_answer(f"{text}0")  # unlike "#### 1"
+    return text if is_complete else ""
 
 
 def same_text(answer: Any, response: str) -> bool:

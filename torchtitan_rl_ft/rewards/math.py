@@ -14,7 +14,13 @@ from sympy import Basic, Eq, Expr, Float
 
 from torchtitan_rl_ft.plugins.protocols import Prompt, Response
 from torchtitan_rl_ft.plugins.typed_json import plain
-from torchtitan_rl_ft.rewards.answers import after_thinking, marked_answer, references, same_text
+from torchtitan_rl_ft.rewards.answers import (
+    after_thinking,
+    finished_text,
+    marked_answer,
+    references,
+    same_text,
+)
 from torchtitan_rl_ft.rewards.literals import same_literal, stated_answer
 
 Parsed = list[Any]
@@ -39,7 +45,7 @@ _SPACED_THOUSANDS = re.compile(r"-?\d{1,3}(?:(?:\\,|\s)\d{3})+(?:\.\d+)?")
 
 
 def math(prompt: Prompt, response: Response) -> float | None:
-    return score(plain(prompt.answer), after_thinking(response.text, prompt.text))
+    return score(plain(prompt.answer), finished_text(prompt, response))
 
 
 def score(answer: Any, response: str) -> float | None:

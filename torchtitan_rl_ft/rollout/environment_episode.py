@@ -148,7 +148,8 @@ class EnvironmentEpisode(Episode):
             row.output_ids += each.output_ids
         last = state.last_text(self._prompt.text)
         messages = state.messages(trailing=False)
-        return Response(last, row.output_ids, str(row.finish_reason), messages, transcript)
+        reason = str(row.finish_reason)
+        return Response(last, row.output_ids, reason, messages, transcript, state.open_thought())
 
     def close(self) -> None:
         """Cancel the episode's background task, and release its instance when the task ends."""

@@ -83,9 +83,8 @@ class Episode:
         self.sample, self.over = reply, True
 
     def response(self) -> Response:
-        ids = self.sample.output_ids
-        text = self._codec.reply_text(ids, self.prompt_ids)
-        return Response(text, ids, str(self.sample.finish_reason))
+        reason = str(self.sample.finish_reason)
+        return self._codec.response(self.sample.output_ids, self.prompt_ids, reason)
 
     def close(self) -> None:
         """Free what an unfinished episode holds."""

@@ -300,6 +300,13 @@ class EpisodeState:
         text = self.text(turn, opening_tag=False)
         return self.rows[turn.ask.row].dialogue.tag_before(text, prompt, turn.after) + text
 
+    def open_thought(self) -> str:
+        """The start tag of the thought in which the last reply begins, if any."""
+        if not self.turns:
+            return ""
+        turn = self.turns[-1]
+        return self.rows[turn.ask.row].dialogue.thinking_at(turn.after).opened
+
     def messages(self, *, trailing: bool) -> list[Message]:
         """What followed the first prompt, in all rows, in the order of time. `trailing`: also an
         observation after the last reply."""

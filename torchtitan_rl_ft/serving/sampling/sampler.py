@@ -14,6 +14,7 @@ from collections.abc import Callable, Sequence
 from msgspec.structs import replace
 
 from torchtitan_rl_ft.config.derived.groups import engine_groups, takes_versions
+from torchtitan_rl_ft.data.last_turn import LastTurn, assistant_header
 from torchtitan_rl_ft.engines.groups import GroupUnknown, chosen
 from torchtitan_rl_ft.engines.image_files import ImageFiles
 from torchtitan_rl_ft.engines.pool import EnginePool
@@ -58,7 +59,7 @@ class Sampler:
         self._models = {g.name: launcher.model_path(g) for g in self._groups}
         self._end_ids = {name: stop_tokens(folder) for name, folder in self._models.items()}
         self._shared = shared
-        self._tokenizer = functools.cache(load_tokenizer)
+        self._last_turn = functools.cache(self._load_last_turn)
         self._tokenizer_lock = asyncio.Lock()
         self._vision = functools.cache(vision_of)
         self._router = Router(
@@ -176,13 +177,17 @@ class Sampler:
             raise RequestRejected("these sampling options need stop_in_thinking = true")
         try:
             async with self._tokenizer_lock:
-                tokenizer = await asyncio.to_thread(self._tokenizer, self._models[group])
+                last_turn = await asyncio.to_thread(self._last_turn, group)
         except ModelConfigError as e:
             # SGLang reads more tokenizer formats than we do, so let it match the stop strings.
             if request.stop_in_thinking:
                 return None
             raise RequestFailed(f"stop strings need the model's tokenizer: {e}", tried=True) from e
-        return Stopper(request, tokenizer, self._end_ids[group])
+        return Stopper(request, last_turn)
+
+    def _load_last_turn(self, group: str) -> LastTurn:
+        model = self._models[group]
+        return LastTurn(load_tokenizer(model), self._end_ids[group], assistant_header(model))
 
     def status(self) -> dict[str, float]:
         """Return the router's cumulative counters, for serving's status and usage routes."""

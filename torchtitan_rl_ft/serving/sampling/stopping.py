@@ -8,11 +8,10 @@ whole text decides after each attempt: the sample is cut, or goes on.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 
-from tokenizers import Tokenizer
-
-from torchtitan_rl_ft.data.stop_strings import StopStrings, decode, opens_thinking
+from torchtitan_rl_ft.data.last_turn import LastTurn
+from torchtitan_rl_ft.data.stop_strings import StopStrings, decode
 from torchtitan_rl_ft.data.thinking import END_TAGS
 from torchtitan_rl_ft.engines.samples import Draft
 from torchtitan_rl_ft.samples import GenerateRequest
@@ -23,16 +22,15 @@ MAX_ENGINE_STRINGS = 32
 
 
 class Stopper:
-    """For one request. `end_ids` are the model's stop tokens."""
+    """For one request. `last_turn` is that of the model which answers it."""
 
-    def __init__(
-        self, request: GenerateRequest, tokenizer: Tokenizer, end_ids: Collection[int]
-    ) -> None:
-        self._request, self._tokenizer, self._end_ids = request, tokenizer, end_ids
+    def __init__(self, request: GenerateRequest, last_turn: LastTurn) -> None:
+        self._request = request
+        self._tokenizer, self._end_ids = last_turn.tokenizer, last_turn.end_ids
         stop = request.stop_rules().stop or []
         self._stops = StopStrings(
             [stop] if isinstance(stop, str) else stop,
-            opens_thinking(tokenizer, request.input_ids),
+            last_turn.thinking(request.input_ids),
             request.stop_in_thinking,
         )
         self._settled: dict[int, int] = {}  # the hash of each sample's tokens
