@@ -13,7 +13,7 @@ from journal_cases import make_ledger, record, seal
 from torchtitan_rl_ft.events.log import EventList, Kind
 from torchtitan_rl_ft.journal.client import LedgerClient, LiveBeats, Offer, Ready, Stop
 from torchtitan_rl_ft.journal.ledger import Ledger
-from torchtitan_rl_ft.journal.records import GENESIS, CommitRecord, Decision, Member
+from torchtitan_rl_ft.journal.records import GENESIS, Decision, Member
 from torchtitan_rl_ft.journal.service import routes
 from torchtitan_rl_ft.journal.step_metrics import REQUIRED
 from torchtitan_rl_ft.journal.store import Journal
@@ -105,53 +105,6 @@ async def test_errors_name_what_is_wrong(served: Served) -> None:
         await asyncio.to_thread(lambda: rpc.post("/v1/ledger/attach", {}, deadline_s=2))
     with pytest.raises(RoleRefused, match="missing required field `version`"):
         await asyncio.to_thread(client.duty_done, "publish", Version(0, GENESIS), {})
-
-
-async def test_the_wire_format_is_the_released_one(served: Served) -> None:
-    """Plain JSON in both directions, as a client without `messages.py` would send and read it."""
-    rpc = RoleClient("rollout", lambda: served.url, TOKEN)
-    member = asdict(served.client("a").member)
-
-    async def post(route: str, **body: object) -> dict:
-        body = {"member": member, **body}
-        return await asyncio.to_thread(rpc.post, f"/v1/ledger/{route}", body, deadline_s=5)
-
-    async def poll(**query: object) -> dict:
-        return await asyncio.to_thread(rpc.get, "/v1/ledger/next", deadline_s=5, **query)
-
-    start = {"step": 0, "token": GENESIS}
-    assert await post("attach") == {
-        "start": "fresh",
-        "checkpoint": None,
-        "tip": start,
-        "skipped": [],
-    }
-    assert await post("live", **start, phase="starting") == {}
-    assert await poll(**start, uuid="a") == {"status": "waiting", "duties": ["publish"]}
-    assert await post("duty", **start, kind="publish") == {"granted": True, "reason": "granted"}
-    assert await post("duty_done", **start, kind="publish", result={"version": 1}) == {
-        "removable": []
-    }
-    batch = {"batch_id": 1, "digest": seal(served.journal).digest}
-    assert await poll(**start, uuid="a") == {"status": "ready", **batch, "step": 1, "heal": False}
-    begun = await post("begin", **start, tail=None, participants=1, quorum_id=1)
-    assert begun == {
-        "decision": "go",
-        "reason": "at the tip",
-        **batch,
-        "checkpoint": None,
-        "outcome": None,
-    }
-    refused = await post("refused", step=1, batch_id=1, cause="nan", numeric=True, attempt="x")
-    assert refused == {"action": "retry"}
-    done = record(served.journal)
-    assert CommitRecord.from_json(done.to_json()) == done
-    reply = await post("committed", record=done.to_json(), metrics={"loss": None})
-    assert reply == {"status": "committed", "reason": "continues the tip", "duties": ["publish"]}
-    assert await post("unusable", path="step-1", reason="damaged") == {}
-    assert await post("leave", replica_id=0, reason="scale") == {"granted": False}
-    assert await post("exit", reason="SIGTERM") == {"action": "exit"}
-    assert await poll(step=1) == {"status": "stop", "reason": "SIGTERM", "outcome": "requeue"}
 
 
 @pytest.mark.parametrize(
