@@ -34,7 +34,7 @@ groups:
         for: 2m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} waits for the service of a reward or its environment."
+          summary: "{{ $labels.instance }} waits, because calls of a reward or its environment keep failing."
 
       - alert: RLEvaluationFell
         expr: rl_ft_evaluation_fallen == 1

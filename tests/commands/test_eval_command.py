@@ -153,21 +153,30 @@ def test_refusals_and_a_killed_run_of_a_release(started, tmp_path, capsys, monke
     assert {path: path.is_file() and path.read_bytes() for path in run.rglob("*")} == before
 
 
-async def scored(rewards, pass_reward=None):
+def scored(rewards, pass_reward=None):
     job = resolve(["--rl.samples_per_prompt=2"])
     request = EvalRequest("", None, pass_reward, 0), job.sections
-    found = await evaluate_sets(rewards, request=request)
+    found = evaluate_sets(rewards, request=request)
     found |= {"model": "m", "verdict": text.verdict(found, job)}
     return found, text.render(found, None)
 
 
-async def test_figures_count_failures_and_groups_of_the_size_of_training():
-    rewards = {"": [[2, 2, 0.5, 2], [0.5, 0.5, "timeout", 0.5]]}
-    found, shown = await scored(rewards)
+def test_figures_count_failures_and_groups_of_the_size_of_training():
+    rewards = {"": [[2, 2, 0.5, 2], [0.5, 0.5, "lowest", 0.5]]}
+    found, shown = scored(rewards)
     assert [found[f"pass@{k}"] for k in (1, 2, 4)] == [3 / 8, 0.5, 0.5]
-    assert (found["reward/mean"], found["groups"], found["no_signal"]) == (1, 4, 0.75)
+    assert (found["reward/mean"], found["groups"], found["no_signal"]) == (1, 4, 0.5)
     assert "a reward >= 1" in shown and "1 of 8 responses, which count as wrong" in shown
-    assert (await scored(rewards, pass_reward=0))[0]["pass@1"] == 7 / 8
+    assert scored(rewards, pass_reward=0)[0]["pass@1"] == 7 / 8
+    assert not found["incomplete"] and "incomplete" not in shown
+
+
+def test_missing_answers_are_shown_and_are_in_no_figure():
+    found, shown = scored({"": [[2, 2, 3, 2], [2, 2, "timeout", 4]]})
+    assert (found["reward/min"], found["pass@1"], found["declined_samples"]) == (2, 1, 0)
+    assert (found["groups"], found["no_signal"]) == (3, 2 / 3)
+    assert "\nincomplete 1 of 8 answers is missing: timeout\n" in shown
+    assert "count as wrong" not in shown and "can teach" not in shown
 
 
 @pytest.mark.parametrize(
@@ -175,10 +184,12 @@ async def test_figures_count_failures_and_groups_of_the_size_of_training():
     [
         ({"": [[0, 0], [1, 1]]}, "can teach the model nothing"),
         ({"": [[1, 1]] * 19 + [[0, 1]]}, "try harder prompts"),
-        ({"a": [[0, 1]], "b": [[1]], "c": [["dropped"]]}, "rewards differ in 100%"),
+        ({"a": [[0, 1]], "b": [[1]], "c": [[None]]}, "rewards differ in 100%"),
+        ({"a": [[0, 1]], "c": [["dropped"]]}, "the evaluation is incomplete"),
+        ({"": [["timeout", "timeout"]]}, "the evaluation is incomplete"),
         ({"": [[0], [1]]}, "the signal is unknown"),
         ({"": [[None, None]]}, "no response got a score"),
     ],
 )
-async def test_verdicts(rewards, words):
-    assert words in (await scored(rewards))[1]
+def test_verdicts(rewards, words):
+    assert words in scored(rewards)[1]

@@ -8,10 +8,13 @@ from config_jobs import GOOD, job
 from run_events import Log, followed
 
 from torchtitan_rl_ft.events.log import Kind
+from torchtitan_rl_ft.events.types import decode, decode_all
 from torchtitan_rl_ft.export.writer import RECORD_FILE
+from torchtitan_rl_ft.reports.notices import Notices, notice
 from torchtitan_rl_ft.reports.prometheus import exposition
 from torchtitan_rl_ft.reports.report import summary_of
 from torchtitan_rl_ft.reports.status_json import status_json
+from torchtitan_rl_ft.reports.status_text import run_rows
 from torchtitan_rl_ft.reports.summary import render, render_brief
 
 
@@ -105,7 +108,66 @@ def test_unscored_samples_are_counted_over_all_steps(run):
     run.folder.metrics.write_text("".join(json.dumps(row) + "\n" for row in rows))
     summary = summary_of(run.resolved, "ended")
     assert summary.unscored == 5
-    assert "unscored   5 of the samples got no reward" in "".join(render_brief(summary, "run"))
+    assert "unscored   the steps left out 5 samples without a reward" in render_brief(summary, "r")
+
+
+def test_samples_with_the_error_reward_count_once_after_a_rewind(run):
+    run.steps(2)
+    assert run.row("penalized") is None
+    shares = (1, 1 / 3), (2, 0.5), (2, 0.0), (3, 1 / 6)
+    rows = [{"step": step, "samples": 6, "error_reward/fraction": f} for step, f in shares]
+    run.folder.metrics.write_text("".join(json.dumps(row) + "\n" for row in rows))
+    lines = render_brief(summary_of(run.resolved, "ended"), "run")
+    assert "penalized  3 samples got the error reward" in lines
+
+
+def test_samples_that_were_given_up_are_shown_with_their_errors(run):
+    for n in (0, 0, 1, 2, 3, 4, 5):
+        lost = {"subject": "rl.reward = 'f'", "prompt": "row 7", "samples": 2}
+        run.emit("rollout", Kind.UNSCORED, cause=f"KeyError: {n}\nmore", **lost)
+    lines, first = run.lines(), "rl.reward = 'f' kept failing: KeyError: 0"
+    at = lines.index("faults     none")
+    assert lines[at + 1] == f"unscored   4 samples given up, because {first}"
+    assert lines[at + 5].strip().startswith("4 samples given up with other errors")
+    model = followed(run.folder.path, 2).model
+    assert status_of(run)["given_up"] == 14
+    assert ("unscored", lines[at + 1][11:]) in run_rows(model, model.measure(), 0.0)
+    notices = Notices()
+    printed = [line for event in decode_all(run.events[-7:]) for line in notices.of(event)]
+    assert printed[0] == f"warning: gave up 2 samples of row 7, because {first}"
+    assert len(printed) == 4 and "summary" in printed[-1]
+
+
+GAP = {"incomplete": True, "samples": 100, "missing_samples": 40, "error": "KeyError: 'x'"}
+
+
+def test_an_incomplete_evaluation_is_marked_and_joins_no_curve(run):
+    run.evaluate(0.9, 0.9)
+    run.steps(2)
+    run.evaluate(0.1, 0.1, **GAP)
+    missing = "40 of 100 answers are missing: KeyError: 'x'"
+    assert run.row("accuracy").startswith(
+        "90.0% before training -> 10.0% after step 2 (incomplete)"
+    )
+    assert run.row("incomplete") == f"the evaluation after step 2: {missing}"
+    summary, model = summary_of(run.resolved, "ended"), followed(run.folder.path, 2).model
+    assert summary.evaluations == model.eval_curve.points == [(0, 0.9)]
+    assert summary.eval_reward is None and not model.eval_trend.fallen
+    assert status_of(run)["evaluation"].items() >= GAP.items()
+    rows = dict(run_rows(model, model.measure(), 0.0))
+    assert rows["incomplete"] == f"the evaluation at step 2: {missing}"
+    line = notice(decode(run.events[-1]))
+    assert line.startswith("evaluation at step 2 is incomplete: ") and line.endswith(missing)
+
+
+def test_an_evaluation_without_any_score_is_still_an_end_of_the_run(run):
+    run.evaluate(None, **GAP, sets={"easy": {"reward": 1.0, "accuracy": 1.0}, "hard": GAP})
+    run.steps(2)
+    run.evaluate(0.5, 0.5, sets={name: {"reward": 0.5} for name in ("easy", "hard")})
+    assert run.row("accuracy").startswith("unknown before training (incomplete) -> 50.0% after")
+    easy, hard = (line for line in run.lines() if " mean reward " in line)
+    assert "incomplete" not in easy and "unknown before training (incomplete) -> 0.500" in hard
+    assert status_of(run)["eval_set_curves"] == {"easy": [(0, 1), (2, 0.5)], "hard": [(2, 0.5)]}
 
 
 def test_a_fault_is_survived_once_its_process_works_again(run):

@@ -123,6 +123,29 @@ async def test_sample_answers_are_shown_as_text(served, devtools):
 
 
 @needs_chromium
+async def test_missing_answers_and_samples_appear_while_the_page_is_open(
+    devtools, tmp_path, request
+):
+    served = Served(tmp_path / "run")
+    request.addfinalizer(served.close)
+    request.addfinalizer(served.stop)
+    gap = {"step": 2, "incomplete": True, "samples": 8, "missing_samples": 8, "error": NASTY}
+    async with browser.tab(devtools, served.url) as tab:
+        await tab.wait("document.body.innerText.includes('No evaluation yet')")
+        record = gap | {"policy_version": 3, "prompts": 8, "reward/mean": None, "answers": []}
+        served.run.folder.latest_evaluation.write_text(json.dumps(record))
+        served.run.tell("rollout", Kind.EVAL, **gap)
+        served.run.tell("rollout", Kind.UNSCORED, cause="KeyError: 1", subject="f", samples=3)
+        await tab.wait("document.getElementById('sets-at').textContent === 'step 2, incomplete'")
+        note = await tab.run("document.querySelector('#sets td:last-child').textContent")
+        assert note == f"incomplete, with 8 of 8 answers missing: {NASTY}"
+        for text in ("samples given up: 3", "KeyError: 1", "eval incomplete"):
+            await tab.wait(f"document.body.textContent.includes('{text}')")
+        await tab.picture(tmp_path / "incomplete.png")
+        assert tab.problems == []
+
+
+@needs_chromium
 async def test_transcripts_are_shown_as_text(devtools, tmp_path, request):
     served = Served(tmp_path / "run")
     request.addfinalizer(served.close)

@@ -26,7 +26,7 @@ def logging(key, values):
         ({"a": logging("acc", [1]), "b": logging("acc", [0])}, None),
     ],
 )
-async def test_accuracy(results, accuracy):
+def test_accuracy(results, accuracy):
     answers = zip(*results.values(), strict=True)
-    record = await evaluate([dict(zip(results, answer, strict=True)) for answer in answers])
+    record = evaluate([dict(zip(results, answer, strict=True)) for answer in answers])
     assert record["accuracy"] == accuracy

@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+from unittest.mock import AsyncMock
 
 import pytest
 from rollout_parts import Host, Running, ScriptedServing
@@ -96,7 +97,27 @@ async def test_answers_of_another_version_do_not_count_and_training_goes_on(tmp_
         host.publish()
         await host.batch()
     assert record(tmp_path, 0)["reward/mean"] is None
-    assert "policy versions [7], not by 1" in host.kinds("warn")[0]["cause"]
+    (event,) = host.kinds("eval")
+    assert (event["incomplete"], event["reward"], event["missing_samples"]) == (True, None, 4)
+    assert "policy versions [7], not by 1" in event["error"]
+
+
+async def test_an_incomplete_evaluation_is_not_the_best_or_the_initial_reward(tmp_path):
+    serving, exports = ScriptedServing(), AsyncMock()
+    host = host_of(tmp_path, serving, steps=2, max_failures=1, exports=exports)
+    serving.version_of = lambda r: 7 if "eval-1-0" in r.request_id else serving.served.number
+    async with Running(host) as ended:
+        host.publish()
+        await host.train()
+        await host.train()
+        await ended
+    assert [call.args[1]["step"] for call in exports.evaluated.call_args_list] == [2]
+    rows = read_jsonl(tmp_path / "metrics.jsonl")
+    keys = "incomplete", "missing_samples", "reward/mean", "reward/initial"
+    assert [[row[f"eval/{key}"] for key in keys] for row in rows] == [
+        [1, 1, 1, None],
+        [0, 0, 1, None],
+    ]
 
 
 async def test_a_rewind_during_the_last_evaluation_evaluates_the_new_policy(tmp_path):

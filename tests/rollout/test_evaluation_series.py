@@ -77,15 +77,25 @@ async def test_a_new_series_evaluates_again_and_keeps_the_old_answers(tmp_path):
 @pytest.mark.parametrize(
     ("results", "floor", "expected"),
     [
-        ([1, 1, "dropped", "timeout"], 0, (0.5, 0.5, 2)),
+        ([1, 1, "dropped", "timeout"], 0, (1, 1, 2)),
+        (["dropped", "timeout"], 0, (None, None, 2)),
         ([1, None], 0, (1, 1, 0)),
-        ([-7, -10, "dropped"], 0, (-9, None, 1)),
-        ([-8, "timeout"], -10, (-9, None, 1)),
+        ([1, "lowest"], 0, (0.5, 0.5, 0)),
+        ([-7, -10, "lowest", "dropped"], 0, (-9, None, 1)),
+        ([-8, "lowest"], -10, (-9, None, 0)),
     ],
 )
-async def test_a_failed_prompt_counts_as_wrong(results, floor, expected):
-    record = await evaluate(results, floor)
-    assert (record["reward/mean"], record["accuracy"], record["failed"]) == expected
+def test_a_failed_answer_is_missing_unless_the_user_penalizes_it(results, floor, expected):
+    record = evaluate(results, floor)
+    assert (record["reward/mean"], record["accuracy"], record["missing_samples"]) == expected
+    assert record["incomplete"] == bool(record["error"]) == bool(record["missing_samples"])
+
+
+def test_what_other_functions_gave_a_missing_answer_is_left_out():
+    record = evaluate([{"format": 0, "math": 1}, {"format": 1, "math": "KeyError: 'x'"}])
+    assert (record["rewards/format/mean"], record["rewards/math/failed"]) == (0, 1)
+    assert record["error"] == record["answers"][1]["failed"] == "KeyError: 'x'"
+    assert record["answers"][1]["reward"] is None
 
 
 async def test_each_series_has_its_best_export(job, tmp_path, monkeypatch):
@@ -95,7 +105,7 @@ async def test_each_series_has_its_best_export(job, tmp_path, monkeypatch):
         (target / RECORD_FILE).write_text(json.dumps({**record, "written_by": "torchtitan_rl_ft"}))
 
     async def best_after(step, series, results):
-        record = await evaluate(results) | {"series": series}
+        record = evaluate(results) | {"series": series}
         await RunExports(job(), None, EventList(), None).evaluated(
             ServedPolicy(1, Version(step, "t")), record
         )
@@ -103,8 +113,8 @@ async def test_each_series_has_its_best_export(job, tmp_path, monkeypatch):
 
     monkeypatch.setattr(PolicyExporter, "export", export)
     assert await best_after(1, 0, [1, 1, 0]) == 1
-    assert await best_after(2, 0, [1, "timeout", "timeout"]) == 1
-    assert await best_after(3, 1, [-9, "timeout", "timeout"]) == 3
+    assert await best_after(2, 0, [1, "lowest", "lowest"]) == 1
+    assert await best_after(3, 1, [-9, "lowest", "lowest"]) == 3
     assert await best_after(4, 1, [-9, -9, -10]) == 4
     assert await best_after(5, 0, [1, 0, 0]) == 1
     assert read_record(tmp_path / "export_best_series_1")["step"] == 4

@@ -27,24 +27,25 @@ def test_pass_at_k_is_the_share_of_subsets_with_a_right_answer():
         assert pass_at(k, right, 6) == pytest.approx(sum(map(any, subsets)) / len(subsets))
 
 
-async def test_each_prompt_has_the_same_weight_whatever_its_k():
+def test_each_prompt_has_the_same_weight_whatever_its_k():
     hard = [[1, 0, 0, "timeout"], [1, 1, None, None], ["dropped"] * 4, [None] * 4]
-    record = await evaluate_sets({"easy": [[1]], "hard": hard})
-    expected = {"mean@4": 1.25 / 3, "pass@1": 1.25 / 3, "pass@2": 1.5 / 3, "pass@4": 2 / 3}
+    record = evaluate_sets({"easy": [[1]], "hard": hard})
+    expected = {"mean@4": 2 / 3, "pass@1": 2 / 3, "pass@2": 5 / 6, "pass@4": 1}
     expected |= {"prompts": 4, "failed": 1, "unjudged": 2, "samples": 16, "failed_samples": 5}
     assert {key: record["sets"]["hard"][key] for key in expected} == pytest.approx(expected)
-    assert record["reward/mean"] == record["accuracy"] == 2.25 / 4
-    assert (record["prompts"], record["failed_share"]) == (5, 1.25 / 4) and "pass@4" not in record
+    assert record["reward/mean"] == record["accuracy"] == pytest.approx(7 / 9)
+    assert (record["prompts"], record["failed_share"]) == (5, 0) and "pass@4" not in record
+    assert [each["missing_samples"] for each in (record, *record["sets"].values())] == [5, 0, 5]
 
 
-async def test_the_standard_error_is_over_prompts():
-    record = await evaluate_sets({"one": [[1, 0]], "two": [[1, 1], [1, 0]]})
+def test_the_standard_error_is_over_prompts():
+    record = evaluate_sets({"one": [[1, 0]], "two": [[1, 1], [1, 0]]})
     assert [figures["reward_stderr"] for figures in record["sets"].values()] == [None, 0.25]
     assert record["reward_stderr"] == pytest.approx(1 / 6)
 
 
-async def test_a_graded_reward_has_no_pass_at_k():
-    record = await evaluate_sets({"graded": [[0.2, 0.6]], "binary": [[0, 1]]})
+def test_a_graded_reward_has_no_pass_at_k():
+    record = evaluate_sets({"graded": [[0.2, 0.6]], "binary": [[0, 1]]})
     assert (record["accuracy"], record["pass@2"], record["reward/best@2"]) == (None, None, 0.8)
     assert record["sets"]["binary"]["pass@2"] == 1
 

@@ -1,49 +1,46 @@
 """The record of an evaluation whose rewards are given."""
 
-from types import SimpleNamespace
-
-from torchtitan_rl_ft.config.sections import Sections
-from torchtitan_rl_ft.rewards.scores import Score, reward_log, weighted_sum
-from torchtitan_rl_ft.rollout.episode import GroupDropped
-from torchtitan_rl_ft.rollout.evaluation.answers import sample_answers
+from torchtitan_rl_ft.rewards.scores import Score, reward_log
+from torchtitan_rl_ft.rollout.evaluation.answers import Answer
 from torchtitan_rl_ft.rollout.evaluation.record import record_of
 from torchtitan_rl_ft.rollout.evaluation.sets import EvaluationSet
 from torchtitan_rl_ft.rollout.protocols import Prompt
 from torchtitan_rl_ft.rollout.serving_client import ServedPolicy
-from torchtitan_rl_ft.rollout.wrong_engines.probes import EvaluationProbes
-from torchtitan_rl_ft.samples import Sample
 from torchtitan_rl_ft.version import Version
 
 
-async def evaluate(results, floor=0.0):
-    """One result per prompt: "dropped", "timeout", a reward, or rewards by function."""
-    return await evaluate_sets({"": [[result] for result in results]}, floor)
+def evaluate(results, floor=0.0):
+    """One result per prompt: a reward, rewards by function, "dropped" (generation has failed),
+    "timeout" (the reward has failed), or "lowest" (the same, with that error reward)."""
+    return evaluate_sets({"": [[result] for result in results]}, floor)
 
 
-async def evaluate_sets(results, floor=0.0, request=None):
+def evaluate_sets(results, floor=0.0, request=None):
     """By set, a list of k results for each prompt."""
     sets = [
         EvaluationSet(name, [Prompt("?", row) for row in rows], len(rows[0]))
         for name, rows in results.items()
     ]
-    answers = await sample_answers(
-        SimpleNamespace(run=_run), sets, 1, Sections(), 64, EvaluationProbes()
-    )
+    answers = [
+        _filled(Answer(each.name, number, sample, prompt), result)
+        for each in sets
+        for number, prompt in enumerate(each.prompts)
+        for sample, result in enumerate(prompt.answer)
+    ]
     return record_of(sets, answers, ServedPolicy(1, Version(0, "t")), floor, request)
 
 
-async def _run(name, prompt, partial, evaluated):
-    results = prompt.answer[evaluated.first_sample :][: len(partial.samples)]
-    if "dropped" in results:
-        raise GroupDropped("generation failed")
-    scores = [
-        {f: Score(error=r) if r == "timeout" else Score.of(r) for f, r in by_function.items()}
-        for by_function in (r if isinstance(r, dict) else {"f": r} for r in results)
-    ]
-    return SimpleNamespace(
-        texts=[""] * len(results),
-        samples=[Sample()] * len(results),
-        episode_of=list(range(len(results))),
-        rewards=[weighted_sum(list(s.values()), [1] * len(s)) for s in scores],
-        sample_logs=[reward_log({f: [score] for f, score in s.items()}) for s in scores],
-    )
+def _filled(answer, result):
+    if result == "dropped":
+        answer.failed = "generation failed"
+        return answer
+    results = result if isinstance(result, dict) else {"f": result}
+    scores = {f: Score(error=r) if isinstance(r, str) else Score.of(r) for f, r in results.items()}
+    answer.response, answer.log = "", reward_log({f: [score] for f, score in scores.items()})
+    answer.failed = next((score.error for score in scores.values() if score.error), "")
+    values = [score.value for score in scores.values() if score.value is not None]
+    if answer.failed == "lowest":
+        answer.reward, answer.blamed, answer.at_floor = 0.0, True, True
+    elif values and not answer.failed:
+        answer.reward = sum(values)
+    return answer

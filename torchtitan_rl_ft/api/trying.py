@@ -93,7 +93,8 @@ def evaluate(
 
     Returns:
         The dict that `torchtitan eval --json` prints, with keys such as `"reward/mean"`,
-        `"pass@1"`, `"no_signal"`, `"failed_samples"` and `"verdict"`.
+        `"pass@1"`, `"no_signal"`, `"failed_samples"` and `"verdict"`. If `"incomplete"` is true,
+        the figures leave out `"missing_samples"` answers, which failed with `"error"`.
 
     Raises:
         ConfigError: The configuration, the data, the model or one of your functions cannot be used.

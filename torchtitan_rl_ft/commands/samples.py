@@ -17,8 +17,10 @@ from torchtitan_rl_ft.events.json_text import parse, text_of
 from torchtitan_rl_ft.events.metric_rows import read_metrics
 from torchtitan_rl_ft.host.stderr import say
 from torchtitan_rl_ft.reports import responses
+from torchtitan_rl_ft.reports.missing import missing_text
 from torchtitan_rl_ft.reports.response_text import response_lines
 from torchtitan_rl_ft.reports.responses import KeptResponse
+from torchtitan_rl_ft.rollout.evaluation.series import stored_figures
 from torchtitan_rl_ft.run_folder import RunFolder
 
 KEY = "observability.responses_mb"
@@ -99,7 +101,11 @@ def _sources(
         if not steps:
             raise ConfigError(f"{folder.path} has no evaluation: leave out --eval")
         for step in _chosen(steps, args.step, all_steps, "no evaluation"):
-            yield f"evaluation of step {step}", _answers(folder.evaluation(step), step)
+            path = folder.evaluation(step)
+            if (found := stored_figures(path)).get("incomplete"):
+                missing = missing_text(found["missing_samples"], found["samples"], found["error"])
+                say(f"warning: the evaluation of step {step} is incomplete: {missing}")
+            yield f"evaluation of step {step}", _answers(path, step)
     elif steps:
         for step in _chosen(steps, args.step, all_steps, "no kept responses"):
             yield f"step {step}", _read(responses.step_file(folder, step))

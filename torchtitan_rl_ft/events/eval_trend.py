@@ -95,7 +95,7 @@ class EvalTrend:
 
 def _score(step: int, figures: ev.Eval | ev.SetScore) -> HeldOutScore | None:
     reward, stderr = figures.reward, figures.reward_stderr
-    if reward is None or (prompts := figures.prompts - figures.unjudged) < 2:
+    if reward is None or figures.incomplete or (prompts := figures.prompts - figures.unjudged) < 2:
         return None
     if stderr is None and 0 <= reward <= 1:  # an earlier release; assume rewards of 0 and 1
         stderr = math.sqrt(reward * (1 - reward) / (prompts - 1))

@@ -142,7 +142,7 @@ class Faults:
     @property
     def lasting(self) -> list[FaultRecord]:
         """The current job's faults whose symptom persists: a part that is still wrong or slow, or
-        storage or a service that the job still waits for."""
+        storage or failing calls that the job still waits for."""
         return [record for record in self.of_last_segment() if record.symptom and record.down]
 
     def by_role(self, *, recovered: bool) -> Counter[str]:
@@ -326,8 +326,8 @@ class Faults:
         events or verdicts."""
         self._joins.pop(name, None)
         for symptom, parts in list(self._lasting):
-            # If a service that the user's code calls is still down, a restarted rollout role
-            # reports that again. So the old role's report ends here.
+            # If calls of the user's code still fail, a restarted rollout role reports that
+            # again. So the old role's report ends here.
             reported_anew = name == "rollout" and symptom == ev.Symptom.SERVICE
             if parts == (name,) or reported_anew:
                 record = self._lasting.pop((symptom, parts))

@@ -73,6 +73,27 @@ class FunctionRewards:
             series.add(row)
 
 
+class RewardGaps:
+    """Counts the samples of trained batches that the reward functions did not score. A step that is
+    trained again counts once."""
+
+    def __init__(self) -> None:
+        self._unscored, self._penalized = Rewards("reward/missing"), Rewards("samples")
+
+    def add(self, row: Row) -> None:
+        self._unscored.add(row)
+        samples = (row.get("error_reward/fraction") or 0) * (row.get("samples") or 0)
+        self._penalized.add({"step": row["step"], "samples": round(samples) or None})
+
+    @property
+    def unscored(self) -> int:
+        return int(sum(self._unscored.values))
+
+    @property
+    def with_error_reward(self) -> int:
+        return int(sum(self._penalized.values))
+
+
 class EngineSums:
     """The sums of the engines/* metrics. A step that is trained again counts once."""
 

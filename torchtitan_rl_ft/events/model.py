@@ -22,7 +22,14 @@ from torchtitan_rl_ft.events.bounded import Curve, Recent, StepSet
 from torchtitan_rl_ft.events.episodes import EpisodeSums, total
 from torchtitan_rl_ft.events.eval_trend import EvalTrend
 from torchtitan_rl_ft.events.faults import Faults
-from torchtitan_rl_ft.events.history import EngineSums, FunctionRewards, Rewards, Segment
+from torchtitan_rl_ft.events.given_up import GivenUp
+from torchtitan_rl_ft.events.history import (
+    EngineSums,
+    FunctionRewards,
+    RewardGaps,
+    Rewards,
+    Segment,
+)
 from torchtitan_rl_ft.events.log import UPDATING, Event, Kind
 from torchtitan_rl_ft.events.metric_rows import Row
 from torchtitan_rl_ft.events.mirror_state import MirrorState
@@ -105,7 +112,7 @@ class RunModel:
         self.faults = Faults(self.outages, MAX_OUTAGES if detail_s is None else None)
         self.segments: list[Segment] = []
         self.rewards, self.functions = Rewards(), FunctionRewards()
-        self.unscored, self.engine_sums = Rewards("reward/missing"), EngineSums()
+        self.reward_gaps, self.engine_sums = RewardGaps(), EngineSums()
         self.whole: WholeRun | None = None
         self.gap_step: int | None = None  # the log lacked details up to this step
         self._accounts: Accounts | None = None
@@ -116,11 +123,13 @@ class RunModel:
         self.published: ev.TypedEvent | None = None  # has the newest version and its step
         self.groups_issued = self.quorum_changes = 0
         self.dropped: Counter[str] = Counter()  # prompt groups by DROP_LABELS
+        self.given_up = GivenUp()
         self.episodes: EpisodeSums = {}  # of accepted and dropped groups
         self.metrics: Row = {}
         self.metric_keys: Recent[str, None] = Recent()  # of all rows, in order of appearance
         self.curves = {name: Curve() for name in CURVES}
-        self.eval_curve, self._eval_series = Curve(), 0
+        self.evaluation: ev.Eval | None = None  # the newest
+        self.eval_curve, self._eval_series = Curve(), 0  # without the incomplete ones
         self.set_curves: dict[str, Curve] = {}
         self.vitals, self.eval_trend = Vitals(), EvalTrend()
         # The last events, numbered from 1. Routine ones must not push out the others.
@@ -196,7 +205,7 @@ class RunModel:
         if self.for_report:
             self.rewards.add(row)
             self.functions.add(row)
-            self.unscored.add(row)
+            self.reward_gaps.add(row)
             self.engine_sums.add(row)
         else:
             self.vitals.add(row)
@@ -241,15 +250,10 @@ class RunModel:
                     self.sealed_step = max(self.step, self.sealed_step - 1)
             case ev.Dump():
                 self.dumped.add(event.step)
-            case ev.Eval(reward=float(reward)):
-                if event.series != self._eval_series:
-                    self.eval_curve, self._eval_series = Curve(), event.series
-                    self.set_curves = {}
-                self.eval_trend.add(event)
-                self.eval_curve.add(event.step, reward)
-                for name, score in event.sets.items():
-                    if score.reward is not None:
-                        self.set_curves.setdefault(name, Curve()).add(event.step, score.reward)
+            case ev.Unscored():
+                self.given_up.add(event)
+            case ev.Eval():
+                self._evaluated(event)
             case ev.Begin():
                 self.training_began = True
             case ev.Quorum():
@@ -275,11 +279,26 @@ class RunModel:
             case ev.Scale():
                 self.engines = event.count
 
+    def _evaluated(self, event: ev.Eval) -> None:
+        if event.series != self._eval_series:
+            self.eval_curve, self._eval_series = Curve(), event.series
+            self.set_curves = {}
+        self.evaluation = event
+        self.eval_trend.add(event)
+        for curve in (self.eval_curve, *self.set_curves.values()):
+            curve.discard_after(event.step - 1)
+        for name, score in {"": event, **event.sets}.items():
+            if score.reward is not None and not score.incomplete:
+                curve = self.set_curves.setdefault(name, Curve()) if name else self.eval_curve
+                curve.add(event.step, score.reward)
+
     def _discard(self, event: ev.Discard) -> None:
         step = self.sealed_step = event.step
         self.step = min(self.step, step)
         self.dumped.discard_after(step)
         self.eval_trend.discard_after(step)
+        if self.evaluation is not None and self.evaluation.step > step:
+            self.evaluation = None
         for curve in (*self.curves.values(), self.eval_curve, *self.set_curves.values()):
             curve.discard_after(step)
         for segment in self.segments:
@@ -290,7 +309,7 @@ class RunModel:
             self.checkpoint_step = saved if saved and isinstance(saved, int) else None
             self.step, self.published = step, None
             self.metrics, self.rewards, self.vitals = {}, Rewards(), Vitals()
-            self.functions, self.unscored = FunctionRewards(), Rewards("reward/missing")
+            self.functions, self.reward_gaps = FunctionRewards(), RewardGaps()
             self.engine_sums = EngineSums()
             self.outcome = self.rollback = str(event.cause)
 

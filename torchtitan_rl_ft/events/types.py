@@ -160,7 +160,7 @@ class Symptom(StrEnum):
     WRONG_LOGPROBS = "wrong_logprobs"  # an engine computed wrong logits
     SLOW = "slow"  # a trainer group or an engine is much slower than its peers
     STORAGE = "storage"  # the run's storage fails or is full
-    SERVICE = "service"  # a service of a reward or of the environment is down
+    SERVICE = "service"  # calls of a reward or of the environment keep failing
 
 
 class Verdict(StrEnum):
@@ -379,6 +379,10 @@ class SetScore(msgspec.Struct, frozen=True):
     unjudged: int = 0
     k: int = 1
     pass_at_k: float | None = None
+    incomplete: bool = False
+    samples: int = 0
+    missing_samples: int = 0
+    error: str = ""
 
 
 class Eval(TypedEvent, frozen=True):
@@ -393,6 +397,10 @@ class Eval(TypedEvent, frozen=True):
     series: int = 0  # evaluations of another reward or other prompts have another number
     k: int = 1  # answers per prompt, unless the sets differ in it
     pass_at_k: float | None = None
+    incomplete: bool = False  # some answers have failed, and the figures leave them out
+    samples: int = 0  # answers, with the missing ones
+    missing_samples: int = 0
+    error: str = ""  # of the first missing answer
     sets: dict[str, SetScore] = {}
 
 

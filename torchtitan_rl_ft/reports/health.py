@@ -22,8 +22,8 @@ def activity(model: RunModel) -> str:
         return model.outcome
     if pause.cause():
         return "paused: the storage fails"
-    if outage := _service_outage(model):
-        return f"waiting for the {outage.parts[0]}"
+    if failing := _failing_calls(model):
+        return f"waiting for the {first_line(failing.parts[0])}, which keep failing"
     if model.mirror.awaited:
         return "uploading to the mirror"
     if model.stalls:
@@ -51,7 +51,7 @@ def activity(model: RunModel) -> str:
     return "first step" if model.training_began else "first batch sealed, trainers starting"
 
 
-def _service_outage(model: RunModel) -> FaultRecord | None:
+def _failing_calls(model: RunModel) -> FaultRecord | None:
     return next((r for r in model.faults.lasting if r.symptom == Symptom.SERVICE), None)
 
 
@@ -93,8 +93,8 @@ def health(model: RunModel, now_mono_s: float, limits: HealthLimits) -> JobHealt
         return JobHealth(False, "ended", f"the job has ended: {model.outcome}")
     if cause := pause.cause():
         return JobHealth(True, "paused", cause)
-    if outage := _service_outage(model):  # that has its own limit
-        return JobHealth(True, "paused", outage.line())
+    if failing := _failing_calls(model):  # that has its own limit
+        return JobHealth(True, "paused", failing.line())
     if model.mirror.awaited:  # that has its own limit
         return JobHealth(True, "ok", activity(model))
     if model.progress_mono_s is None:

@@ -7,22 +7,27 @@ from dataclasses import dataclass
 
 from torchtitan_rl_ft.events.history import Segment
 from torchtitan_rl_ft.events.metric_rows import committed_rows
+from torchtitan_rl_ft.reports.missing import missing_text
 
 
 @dataclass(frozen=True)
 class Evaluation:
     step: int
-    reward: float
+    reward: float | None
     accuracy: float | None
     prompts: int
     unjudged: int
     k: int = 1
     pass_at_k: float | None = None
+    incomplete: bool = False
+    samples: int = 0
+    missing_samples: int = 0
+    error: str = ""
 
 
 def evaluations_of(segments: Sequence[Segment]) -> dict[str, list[Evaluation]]:
-    """The newest series' evaluations that have a reward and that no rewind undid, in step order,
-    by set. Those of all prompts together have an empty name."""
+    """The newest series' evaluations that no rewind undid, in step order, by set. Those of all
+    prompts together have an empty name. Only an incomplete one can lack a reward."""
     events = [event for segment in segments for event in segment.evaluations]
     rows = committed_rows(
         {"step": e.step, "event": e} for e in events if e.series == events[-1].series
@@ -30,9 +35,10 @@ def evaluations_of(segments: Sequence[Segment]) -> dict[str, list[Evaluation]]:
     found: dict[str, list[Evaluation]] = {"": []}
     for event in (row["event"] for row in rows):
         for name, e in {"": event, **event.sets}.items():
-            if e.reward is not None:
+            if e.reward is not None or e.incomplete:
                 figures = e.reward, e.accuracy, e.prompts, e.unjudged, e.k, e.pass_at_k
-                found.setdefault(name, []).append(Evaluation(event.step, *figures))
+                gap = e.incomplete, e.samples, e.missing_samples, e.error
+                found.setdefault(name, []).append(Evaluation(event.step, *figures, *gap))
     return found
 
 
@@ -50,21 +56,45 @@ def set_lines(sets: Mapping[str, list[Evaluation]]) -> list[str]:
 
 
 def held_out_rows(ends: Sequence[Evaluation]) -> list[tuple[str, str]]:
-    """The accuracy if all of `ends` have one, and then the mean reward."""
+    """The accuracy if all of `ends` with a reward have one, and then the mean reward."""
     if not ends:
         return [("held-out", "not evaluated")]
-    rows = [("held-out", "mean reward " + _change(ends, [f"{e.reward:.3f}" for e in ends]))]
-    if all(e.accuracy is not None for e in ends):
-        label, text = "accuracy", _change(ends, [f"{e.accuracy:.1%}" for e in ends])
-        if all(e.pass_at_k is not None for e in ends):
+    rows = [("held-out", "mean reward " + _change(ends, [_value(e.reward, ".3f") for e in ends]))]
+    scored = [e for e in ends if e.reward is not None]
+    if scored and all(e.accuracy is not None for e in scored):
+        label, text = "accuracy", _change(ends, [_value(e.accuracy, ".1%") for e in ends])
+        if all(e.pass_at_k is not None for e in scored):
             label = f"mean@{ends[0].k}"
-            text += f"; pass@{ends[0].k} " + " -> ".join(f"{e.pass_at_k:.1%}" for e in ends)
+            passes = (_value(e.pass_at_k, ".1%") + _mark(e) for e in ends)
+            text += f"; pass@{ends[0].k} " + " -> ".join(passes)
         rows.insert(0, (label, text))
     return rows
 
 
+def incomplete_lines(evaluations: Sequence[Evaluation]) -> list[str]:
+    """The first and the last incomplete evaluation, and how many more there are."""
+    found = [e for e in evaluations if e.incomplete]
+    lines = [
+        f"the evaluation {_moment(e)}: {missing_text(e.missing_samples, e.samples, e.error)}"
+        for e in ends_of(found)
+    ]
+    return lines + [f"and {len(found) - 2} more between these"] * (len(found) > 2)
+
+
+def _value(value: float | None, form: str) -> str:
+    return "unknown" if value is None else format(value, form)
+
+
+def _moment(evaluation: Evaluation) -> str:
+    return f"after step {evaluation.step}" if evaluation.step else "before training"
+
+
+def _mark(evaluation: Evaluation) -> str:
+    return " (incomplete)" if evaluation.incomplete else ""
+
+
 def _change(ends: Sequence[Evaluation], values: Sequence[str]) -> str:
-    moments = (f"after step {e.step}" if e.step else "before training" for e in ends)
+    moments = (_moment(e) + _mark(e) for e in ends)
     change = " -> ".join(f"{value} {moment}" for value, moment in zip(values, moments, strict=True))
     text = f"{change}, on {_counts([e.prompts for e in ends])} held-out prompts"
     unjudged = [e.unjudged for e in ends]

@@ -10,6 +10,7 @@ from torchtitan_rl_ft import exit_codes
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.log import first_line
 from torchtitan_rl_ft.events.nodes import Nodes, on_nodes
+from torchtitan_rl_ft.reports.missing import missing_text, samples_text
 
 MAX_GIVEN_UP = 3
 
@@ -54,9 +55,10 @@ def notice(event: ev.TypedEvent) -> str | None:
             return f"standby {subject} replaces {lost}"
         case ev.Phase(phase="evaluation") if cause:
             return cause
-        case ev.Eval(reward=float()):
+        case ev.Eval(reward=float()) | ev.Eval(incomplete=True):
             sets = "; ".join(f"{name}: {_score(score)}" for name, score in event.sets.items())
-            return f"evaluation at step {event.step}: {sets or _score(event)}"
+            state = " is incomplete" if event.incomplete else ""
+            return f"evaluation at step {event.step}{state}: {sets or _score(event)}"
         case ev.Mirror(phase="fail"):
             return f"warning: {cause}"
         case ev.Mirror(phase="hold" | "wait") if cause:
@@ -82,11 +84,8 @@ def notice(event: ev.TypedEvent) -> str | None:
         case ev.Stall():
             return f"the stall of {subject} is over"
         case ev.Unscored():
-            samples = "1 sample" if event.samples == 1 else f"{event.samples} samples"
-            return (
-                f"warning: gave up {samples} of {first_line(event.prompt)}, because "
-                f"{first_line(subject)} kept failing: {cause}"
-            )
+            lost = f"{samples_text(event.samples)} of {first_line(event.prompt)}"
+            return f"warning: gave up {lost}, because {first_line(subject)} kept failing: {cause}"
         case ev.Warn():
             return f"warning: {subject}{where or on_nodes([event.node])}: {cause}"
     return None
@@ -98,8 +97,10 @@ def _score(score: ev.Eval | ev.SetScore) -> str:
         shares = {f"mean@{score.k}": score.accuracy, f"pass@{score.k}": score.pass_at_k}
     parts = [f"{name} {share:.1%}" for name, share in shares.items() if share is not None]
     parts.append("no reward" if score.reward is None else f"reward {score.reward:.3f}")
-    unscored = f", {score.unjudged} unscored" if score.unjudged else ""
-    return f"{', '.join(parts)} on {score.prompts} held-out prompts{unscored}"
+    text = f"{', '.join(parts)} on {score.prompts} held-out prompts"
+    if score.incomplete:
+        return f"{text}, but {missing_text(score.missing_samples, score.samples, score.error)}"
+    return f"{text}, {score.unjudged} unscored" if score.unjudged else text
 
 
 def _exit_line(event: ev.Exit, cause: str) -> str:

@@ -90,6 +90,7 @@ def _counters(model: RunModel) -> Iterator[Spec]:
     yield "groups_issued", "Prompt groups drawn", model.groups_issued
     yield "groups_accepted", "Prompt groups generated and rewarded", totals[Kind.ACCEPT]
     yield "groups_dropped reason", "Prompt groups dropped", model.dropped
+    yield "samples_given_up", "Samples whose calls kept failing", model.given_up.samples
     yield "restarts role", "Process restarts", {role: processes.restarts[role] for role in roles}
     yield "outages role", "Outages that have ended", {r: t["closed"] for r, t in outages.items()}
     yield "outage_seconds role cause", "Duration of outages that have ended", outage_s

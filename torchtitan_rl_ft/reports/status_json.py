@@ -13,6 +13,7 @@ from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.events.model import Measured, RunModel
 from torchtitan_rl_ft.events.processes import MAX_REASON_CHARS, ProcessRecord, reason_of, role_of
 from torchtitan_rl_ft.reports.health import JobHealth, activity
+from torchtitan_rl_ft.reports.missing import missing_text
 from torchtitan_rl_ft.reports.time_lost import TimeLost
 
 MAX_OUTAGES = 100
@@ -107,11 +108,19 @@ def status_json(
         "curves": {name: curve.points for name, curve in curves.items()},
         "engine_gap_curves": {name: points for name, curve in gaps if (points := curve.points)},
         "reward_curves": {name: curve.points for name, curve in model.vitals.rewards.items()},
+        "given_up": model.given_up.samples,
+        "given_up_by_error": dict(model.given_up.by_error),
+        "evaluation": model.evaluation and _evaluation_json(model.evaluation),
         "eval_curve": model.eval_curve.points,
         "eval_set_curves": {name: curve.points for name, curve in model.set_curves.items()},
         "last_event": model.last_number,
         "measured": _measured_json(model, measured),
     }
+
+
+def _evaluation_json(newest: ev.Eval) -> dict[str, Any]:
+    keys = "step", "wall_s", "reward", "incomplete", "samples", "missing_samples", "error"
+    return {key: getattr(newest, key) for key in keys}
 
 
 def mirror_json(model: RunModel) -> dict[str, Any]:
@@ -183,4 +192,7 @@ def _event_json(n: int, event: ev.TypedEvent) -> dict[str, Any]:
         found |= {"name": ev.name_parts(event.parts, event.verdict), "nodes": event.nodes or None}
     elif isinstance(event, ev.Refuse):
         found["failing"] = event.failing
+    elif isinstance(event, ev.Eval) and event.incomplete:
+        cause = missing_text(event.missing_samples, event.samples, event.error)
+        found |= {"phase": "incomplete", "cause": cause[:MAX_REASON_CHARS]}
     return {key: value for key, value in found.items() if value is not None}

@@ -21,7 +21,7 @@ function show(s) {
     ["Time lost to faults", duration(delay?.in_jobs_s), delay ? `${percent(delay.in_jobs_share)} of the run` + (s.starts > 1 ? `, over ${s.starts} starts; idle for ${duration(s.between_jobs_s)} between jobs` : "") : unknown],
     ["Faults, whole run", s.faults, restarts.length ? "restarts: " + restarts.map(([k, n]) => `${k} ${n}`).join(", ") : "no restarts"],
     [unit === "step" ? "Step" : "Rollouts", `${done} / ${s.total_steps}`, known(m["time/step_s"]) ? `last step ${duration(m["time/step_s"])}` : ""],
-    ["Reward", short(m["reward/mean"]), known(m["policy_age/mean"]) ? `policy age ${short(m["policy_age/mean"])}` : ""],
+    ["Reward", short(m["reward/mean"]), [known(m["policy_age/mean"]) && `policy age ${short(m["policy_age/mean"])}`, s.given_up && `samples given up: ${s.given_up}`].filter(Boolean).join(", ")],
     ["Loss", short(m.loss), known(m.grad_norm) ? `gradient norm ${short(m.grad_norm)}` : ""],
     ["Policy version", known(s.versions.published) ? s.versions.published : "–", known(held) ? `engines hold ${held}` : ""],
     ["Trainer groups", s.groups.total ? `${s.groups.up} / ${s.groups.total}` : "none", known(m.participants) ? `${m.participants} in the last step` : ""],
@@ -179,7 +179,7 @@ function detail(e) {
   if (e.cause) parts.push(e.cause);
   return parts.join(": ");
 }
-const KINDS = { exit: "bad", fault: "bad", refuse: "bad", warn: "busy", anomaly: "busy", restart: "busy", escalate: "busy", chaos: "busy", drop: "busy", supersede: "busy", steps: "good", heal: "good", promote: "good", ready: "good" };
+const KINDS = { exit: "bad", fault: "bad", refuse: "bad", warn: "busy", anomaly: "busy", restart: "busy", escalate: "busy", chaos: "busy", drop: "busy", unscored: "busy", supersede: "busy", steps: "good", heal: "good", promote: "good", ready: "good" };
 // Consecutive steps without an incident share one row.
 const ROUTINE = { commit: "committed", publish: "published", checkpoint: "saved", dump: "dumped" };
 function take(e) {

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.events.model import Measured, RunModel
 from torchtitan_rl_ft.events.processes import ProcessRecord
@@ -9,6 +10,7 @@ from torchtitan_rl_ft.host.terminal import duration
 from torchtitan_rl_ft.reports.episodes import episode_lines
 from torchtitan_rl_ft.reports.ettr_text import labeled
 from torchtitan_rl_ft.reports.health import activity
+from torchtitan_rl_ft.reports.missing import given_up_lines, missing_text
 from torchtitan_rl_ft.reports.reward_curve import sparkline
 
 CURVE_WIDTH = 48
@@ -27,6 +29,8 @@ def run_rows(
         ("run", _progress(model, now_mono_s)),
         ("time left", _time_left(model.time_left_s(now_mono_s)) if running else ""),
         ("reward", f"{rewards[-1]:.3f}  {sparkline(rewards, CURVE_WIDTH)}" if rewards else ""),
+        ("incomplete", _incomplete(model.evaluation)),
+        *labeled("unscored", given_up_lines(model.given_up.samples, model.given_up.by_error)),
         *labeled("episodes", episode_lines(model.episodes)),
         ("versions", _versions(model)),
         ("mirror", model.mirror.text(model.checkpoint_step)),
@@ -53,6 +57,13 @@ def process_text(process: ProcessRecord, now_mono_s: float) -> str:
     if process.restarts:
         text += f", restarts {process.restarts}"
     return f"{text}: {process.reason}" if process.reason else text
+
+
+def _incomplete(newest: ev.Eval | None) -> str:
+    if newest is None or not newest.incomplete:
+        return ""
+    missing = missing_text(newest.missing_samples, newest.samples, newest.error)
+    return f"the evaluation at step {newest.step}: {missing}"
 
 
 def _progress(model: RunModel, now_mono_s: float) -> str:

@@ -88,7 +88,7 @@ for (const kind of ["scroll", "selectstart"]) $("responses").addEventListener(ki
 
 let answersOf = null;
 async function showAnswers(s) {
-  const newest = JSON.stringify([s.eval_curve.at(-1), s.metrics["eval/step"]]);
+  const newest = JSON.stringify([s.evaluation, s.metrics["eval/step"]]);
   if (newest === answersOf) return;
   const found = await ask("api/evaluation");
   set($("answers-at"), known(found.step) ? `step ${found.step}, policy version ${found.policy_version}: ${found.answers.length} of ${found.samples ?? found.prompts}; all are in eval.json` : "");
@@ -99,7 +99,7 @@ async function showAnswers(s) {
     ["reward", "short num", (a) => known(a.reward) ? short(a.reward) : "unscored"],
   ], saved ? "No evaluation." : "No evaluation yet.");
   $("sets-card").hidden = !known(found.step);
-  set($("sets-at"), `step ${found.step}`);
+  set($("sets-at"), `step ${found.step}` + (found.incomplete ? ", incomplete" : ""));
   rows($("sets"), Object.entries(found.sets || { "held-out": found }).map(([name, f]) => ({ ...f, name })), [
     ["", "name", (f) => f.name],
     ["prompts", "short num", (f) => f.prompts],
@@ -109,6 +109,7 @@ async function showAnswers(s) {
     ["pass@k", "short num", (f) => percent(f["pass@" + f.samples_per_prompt])],
     ["truncated", "short num", (f) => percent(f.truncated)],
     ["failed", "short num", (f) => f.failed_samples ?? f.failed],
+    ["", "long", (f) => f.incomplete ? `incomplete, with ${f.missing_samples} of ${f.samples} answers missing: ${f.error}` : ""],
   ], "");
   answersOf = newest;
 }

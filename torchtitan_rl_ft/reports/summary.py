@@ -25,8 +25,10 @@ from torchtitan_rl_ft.reports.held_out import (
     ends_of,
     evaluations_of,
     held_out_rows,
+    incomplete_lines,
     set_lines,
 )
+from torchtitan_rl_ft.reports.missing import given_up_lines, samples_text
 from torchtitan_rl_ft.reports.reward_curve import terminal_curve
 from torchtitan_rl_ft.reports.save_advice import SaveAdvice
 from torchtitan_rl_ft.reports.time_lost import TimeLost
@@ -54,7 +56,7 @@ class Summary:
     total_steps: int
     # Of the last run segment:
     wall_s: float
-    eval_reward: float | None
+    eval_reward: float | None  # None if the last evaluation is incomplete
     eval_prompts: int
     phase_s: dict[str, float]  # the start-up, and the sums of the time/* metrics
     in_wait_batch_s: dict[str, float]  # the parts of that phase in which no engine could generate
@@ -72,7 +74,11 @@ class Summary:
     rewards: list[float]
     functions: dict[str, FunctionSummary]
     unscored: int  # samples of trained batches that have no reward
-    evaluations: list[tuple[int, float]]  # step and held-out reward
+    with_error_reward: int  # samples of trained batches
+    given_up: int  # samples whose calls kept failing, whether or not their group was trained
+    given_up_by_error: dict[str, int]  # the first few errors
+    evaluations: list[tuple[int, float]]  # step and held-out reward, of the complete ones
+    incomplete_evaluations: list[Evaluation]
     held_out: list[Evaluation]  # the first and the last evaluation, or the only one
     eval_sets: dict[str, list[Evaluation]]  # all evaluations of each named set
     task_changed: bool  # the evaluations belong to several series
@@ -137,7 +143,7 @@ def summarise(
         rewards = [d.reward for d in dumps if d.reward is not None]
     eval_sets = evaluations_of(model.segments)
     evaluations = eval_sets.pop("")
-    evaluation = next((e for e in reversed(last.evaluations) if e.reward is not None), None)
+    evaluation = last.evaluations[-1] if last.evaluations else None
     faults = Counter(r.line() for r in model.faults.of_last_segment() if r.noticed)
     balance = model.balance()
     ettr = None if balance is None else balance.ettr()
@@ -145,7 +151,7 @@ def summarise(
         outcome=outcome,
         total_steps=model.job.total_steps,
         wall_s=last.end_s - last.start_s,
-        eval_reward=None if evaluation is None else evaluation.reward,
+        eval_reward=None if evaluation is None or evaluation.incomplete else evaluation.reward,
         eval_prompts=0 if evaluation is None else evaluation.prompts,
         phase_s=_phases(last, ettr),
         in_wait_batch_s=dict(last.engine_waits.seconds),
@@ -161,8 +167,14 @@ def summarise(
         reward_steps=reward_steps,
         rewards=rewards,
         functions=_functions(functions),
-        unscored=int(sum(model.unscored.values)) if steps else 0,
-        evaluations=[(e.step, e.reward) for e in evaluations],
+        unscored=model.reward_gaps.unscored if steps else 0,
+        with_error_reward=model.reward_gaps.with_error_reward if steps else 0,
+        given_up=model.given_up.samples,
+        given_up_by_error=dict(model.given_up.by_error.most_common()),
+        evaluations=[
+            (e.step, e.reward) for e in evaluations if e.reward is not None and not e.incomplete
+        ],
+        incomplete_evaluations=[e for e in evaluations if e.incomplete],
         held_out=ends_of(evaluations),
         eval_sets=eval_sets,
         task_changed=len({e.series for s in model.segments for e in s.evaluations}) > 1,
@@ -269,7 +281,10 @@ def _render(summary: Summary, run_folder: str, more: Sequence[tuple[str, str]]) 
         ("outcome", summary.outcome),
         held_out_rows(summary.held_out)[0],
         *labeled("sets", set_lines(summary.eval_sets)),
+        *labeled("incomplete", incomplete_lines(summary.incomplete_evaluations)),
         ("faults", _faults_text(summary)),
+        *labeled("unscored", _unscored_lines(summary)),
+        ("penalized", _penalized_text(summary.with_error_reward)),
         ("time lost", "" if rollouts else _time_lost_text(summary)),
         (
             "idle",
@@ -282,7 +297,6 @@ def _render(summary: Summary, run_folder: str, more: Sequence[tuple[str, str]]) 
         (unit, f"{done} of {summary.total_steps} in {duration(summary.wall_s)}"),
         ("reward", _reward_text(summary, unit)),
         *labeled("functions", _function_lines(summary, unit)),
-        ("unscored", _unscored_text(summary.unscored)),
         *labeled("episodes", episode_lines(summary.episodes)),
         *labeled("incidents", _some(incidents[:MAX_FAULT_LINES], incidents)),
         ("overload", _overload_text(summary.overload_refusals)),
@@ -335,9 +349,16 @@ def _faults_text(summary: Summary) -> str:
     return f"{summary.fault_count.text()}; {heals}" if summary.fault_count else heals
 
 
-def _unscored_text(samples: int) -> str:
-    text = "got no reward, because a service failed or no function gave one, and are not trained on"
-    return f"{samples} of the samples {text}" if samples else ""
+def _unscored_lines(summary: Summary) -> list[str]:
+    lines = given_up_lines(summary.given_up, summary.given_up_by_error)
+    if summary.unscored:
+        text = f"the steps left out {samples_text(summary.unscored)} without a reward"
+        lines.append(f"in all, {text}" if lines else text)
+    return lines
+
+
+def _penalized_text(samples: int) -> str:
+    return f"{samples_text(samples)} got the error reward" if samples else ""
 
 
 def _overload_text(refusals: int) -> str:

@@ -292,7 +292,8 @@ def _report(resolved: Resolved, outcome: JobOutcome) -> None:
     folder = resolved.run_folder
     with unless_storage_fails():
         summary = summary_of(resolved, f"{outcome.cause} (exit code {outcome.exit_code:d})")
-        if summary.steps or (outcome.exit_code == ExitCode.DONE and batches_of(resolved)):
+        done = outcome.exit_code == ExitCode.DONE and batches_of(resolved)
+        if summary.steps or summary.given_up or done:
             with ignore_broken_pipe():
                 for line in render_brief(summary, str(folder.path)):
                     print(line)

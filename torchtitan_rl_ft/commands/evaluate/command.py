@@ -85,6 +85,9 @@ def main(
     caller.report(found=found)
     with ignore_broken_pipe():
         print(json.dumps(found, indent=1) if args.json else text.render(found, args.out))
+    if found["incomplete"]:
+        say(f"error: the evaluation is incomplete: {text.missing(found)}")
+        return ExitCode.FAILED
     return ExitCode.FAILED if found["failed_samples"] == found["samples"] else ExitCode.DONE
 
 

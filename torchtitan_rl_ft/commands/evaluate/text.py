@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from torchtitan_rl_ft.config.resolve import Resolved
+from torchtitan_rl_ft.reports.missing import missing_text
 
 MOSTLY = 0.9
 
@@ -16,6 +17,8 @@ MOSTLY = 0.9
 def verdict(found: dict[str, Any], job: Resolved) -> str:
     """Whether training `job` on such responses would teach the model anything."""
     rl, flat = job.sections.rl, found["no_signal"]
+    if found["incomplete"]:
+        return "none, because the evaluation is incomplete: fix the error, and evaluate again"
     if found["reward/mean"] is None or found["failed_samples"] == found["samples"]:
         return "no response got a score; see the warnings"
     if rl.mask_truncated and found["truncated"] == 1:
@@ -36,6 +39,10 @@ def verdict(found: dict[str, Any], job: Resolved) -> str:
     return f"these prompts can teach the model {what}: rewards are equal in {groups}; {remedy}"
 
 
+def missing(found: dict[str, Any]) -> str:
+    return missing_text(found["missing_samples"], found["samples"], found["error"])
+
+
 def render(found: dict[str, Any], out: Path | None) -> str:
     rows = [("model", found["model"])]
     for name, figures in found.get("sets", {"": found}).items():
@@ -54,6 +61,8 @@ def _rows(found: dict[str, Any]) -> Iterator[tuple[str, str]]:
     kind = "training" if found["split"] == "train" else "held-out"
     long = say(", without {too_long} that are too long") if found["too_long"] else ""
     yield "prompts", f"{found['prompts']} {kind} prompts{long}"
+    if found["incomplete"]:
+        yield "incomplete", missing(found)
     drawn = "{samples_per_prompt} each, at temperature {temperature:g}, top_p {top_p:g}, top_k "
     yield "sampling", say(drawn + "{top_k}") if found["temperature"] else "1 each, greedy"
     if found["reward/mean"] is not None and "rewards/no_reward/mean" not in found:
@@ -75,7 +84,7 @@ def _rows(found: dict[str, Any]) -> Iterator[tuple[str, str]]:
         yield "truncated", say("{truncated:.1%}, with a limit of {max_response_tokens} tokens")
     if found["no_signal"] is not None:
         yield "no signal", say("{no_signal:.1%} of {groups} groups have equal rewards")
-    if found["failed_samples"]:
-        yield "failed", say("{failed_samples} of {samples} responses, which count as wrong")
+    if penalized := found["failed_samples"] - found["missing_samples"]:
+        yield "failed", f"{penalized} of {found['samples']} responses, which count as wrong"
     if found["declined_samples"]:
         yield "unscored", say("{declined_samples} of {samples} responses, which are left out")

@@ -76,7 +76,7 @@ class AlertSelection:
             case ev.Park(phase="removed"):
                 self._parked.discard(name)
             case ev.Fault(verdict=ev.Verdict.CLEARED):
-                text = f"{', '.join(event.parts)} has recovered: {first_line(event.cause)}"
+                text = f"recovered: {', '.join(event.parts)}: {first_line(event.cause)}"
                 return recovered("fault", event.parts, text, step)
             case ev.Checkpoint() if event.step != self._saved_step:  # two roles may report it
                 self._saved_step = event.step
@@ -84,7 +84,7 @@ class AlertSelection:
                 return Alert("checkpoint", "info", text, event.step, {"path": event.path})
             case ev.Commit(late=False) if event.step == self._saved_step:  # a rewind or rollback
                 self._saved_step = None
-            case ev.Eval(reward=float()) if self._model.eval_trend.new:
+            case ev.Eval() if self._model.eval_trend.new:
                 return _fell(self._model.eval_trend.new)
         return None
 

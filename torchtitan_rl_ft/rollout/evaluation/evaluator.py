@@ -87,7 +87,8 @@ class Evaluator:
         )
         record["series"] = self._log.series
         ranked = record | record.get("sets", {}).get(config.export.best_set, {})
-        if ranked["reward/mean"] is not None and self._exports is not None:
+        comparable = ranked["reward/mean"] is not None and not record["incomplete"]
+        if comparable and self._exports is not None:
             await self._exports.evaluated(policy, ranked)  # while the trainers still hold it
         # A thread that writes the files cannot be cancelled, and they need their event.
         storing = asyncio.create_task(self._store(record, policy))
@@ -109,7 +110,7 @@ class Evaluator:
         await self._log.add(record, policy.version.history_id)
         for cause in warnings:
             ev.emit(events, ev.Warn, cause=cause)
-        if record["reward/mean"] is not None and not self._request:
+        if (record["reward/mean"] is not None or record["incomplete"]) and not self._request:
             ev.emit(
                 events,
                 ev.Eval,
@@ -121,7 +122,8 @@ class Evaluator:
 
 
 def _headline(figures: dict[str, Any]) -> dict[str, Any]:
-    found = {key: figures[key] for key in ("accuracy", "prompts", "failed", "unjudged")}
+    keys = "accuracy", "prompts", "failed", "unjudged", "samples"
+    found = {key: figures[key] for key in (*keys, "incomplete", "missing_samples", "error")}
     if k := figures.get("samples_per_prompt"):
         found |= {"k": k, "pass_at_k": figures[f"pass@{k}"]}
     if sets := figures.get("sets"):
@@ -133,12 +135,13 @@ def _warnings(record: dict[str, Any]) -> list[str]:
     causes = []
     for name, figures in record.get("sets", {"": record}).items():
         what = f"evaluation of {name}" if name else "evaluation"
-        failures = (a.get("failed") for a in record["answers"] if a.get("set", "") == name)
-        why = next(filter(None, failures), "no answer could be scored")
-        if not figures["prompts"]:
-            why = "no prompts are held out, or all are too long"
-        if figures["reward/mean"] is None:
-            causes.append(f"{what} without a reward: {why}")
-        elif (failed := figures["failed_samples"]) > figures["failed"]:  # not shown as unscored
-            causes.append(f"{what}: {failed} of {figures['samples']} answers count as wrong: {why}")
+        answers = (a for a in record["answers"] if a.get("set", "") == name)
+        scored = (a for a in answers if a.get("reward") is not None)
+        if errors := [a["failed"] for a in scored if "failed" in a]:
+            count = f"{len(errors)} of {figures['samples']}"
+            causes.append(f"{what}: {count} answers count as wrong: {errors[0]}")
+        elif not figures["prompts"]:
+            causes.append(f"{what} without a reward: no prompts are held out, or all are too long")
+        elif figures["reward/mean"] is None and not figures["incomplete"]:
+            causes.append(f"{what} without a reward: no answer could be scored")
     return causes

@@ -67,10 +67,11 @@ class EvaluationLog:
         record = self._record(step) or self._newest_scheduled(step - step % self._interval)
         if record is None:
             return {}
-        initial = (self._record(0) or {}).get("reward/mean")
-        values = {f"eval/{k}": v for k, v in record.items() if k not in ("history", "sets")}
+        first = self._record(0) or {}
+        initial = None if first.get("incomplete") else first.get("reward/mean")
+        values = _numbers("eval", record)
         for name, figures in record.get("sets", {}).items():
-            values |= {f"eval/sets/{name}/{key}": value for key, value in figures.items()}
+            values |= _numbers(f"eval/sets/{name}", figures)
         return {**values, "eval/reward/initial": initial}
 
     def _newest_scheduled(self, step: int) -> dict[str, Any] | None:
@@ -99,3 +100,11 @@ class EvaluationLog:
 
     def _history(self, history_id: str) -> str:
         return f"{self._journal.uuid}:{history_id}"
+
+
+def _numbers(prefix: str, figures: dict[str, Any]) -> dict[str, Any]:
+    return {
+        f"{prefix}/{key}": int(value) if isinstance(value, bool) else value
+        for key, value in figures.items()
+        if key not in ("history", "sets", "error")
+    }

@@ -1,8 +1,9 @@
 """The record of an evaluation: its figures and answers. The work grows with the answers, so it
 runs in a thread.
 
-Every mean is first over the answers to a prompt, and then over the prompts. A failed answer is
-wrong and gets the lowest reward. One that the reward declined to judge is left out.
+Every mean is first over the answers to a prompt, and then over the prompts. An answer without a
+reward is left out of the means. If that is because something failed, the answer is *missing*, and
+the evaluation is incomplete. An answer with the error reward or the timeout reward is wrong.
 """
 
 from __future__ import annotations
@@ -22,13 +23,15 @@ from torchtitan_rl_ft.config.sections import Sections
 from torchtitan_rl_ft.events import json_text
 from torchtitan_rl_ft.journal.drop_kinds import TOO_LONG
 from torchtitan_rl_ft.plugins.typed_json import plain
-from torchtitan_rl_ft.rewards.scores import reward_metrics
+from torchtitan_rl_ft.rewards.scores import RewardLog, reward_metrics
 from torchtitan_rl_ft.rollout.advantages import has_signal
 from torchtitan_rl_ft.rollout.evaluation.accuracy import accuracy_key, pass_at
 from torchtitan_rl_ft.rollout.evaluation.answers import Answer
 from torchtitan_rl_ft.rollout.evaluation.sets import EvaluationSet
 from torchtitan_rl_ft.rollout.serving_client import ServedPolicy
 from torchtitan_rl_ft.rollout.transcript import sums_of
+
+MAX_ERROR_CHARS = 1000
 
 
 def record_of(
@@ -53,7 +56,7 @@ def record_of(
     }
 
     def figures(sets: Sequence[EvaluationSet]) -> dict[str, Any]:
-        found = _figures(sets, floored, floor)
+        found = _figures(sets, floored)
         return found | _details(sets, by_set, floor, *request) if request else found
 
     record = {
@@ -68,18 +71,19 @@ def record_of(
     return record | {"answers": lines}
 
 
-def _figures(
-    sets: Sequence[EvaluationSet], by_set: dict[str, list[Answer]], floor: float
-) -> dict[str, Any]:
+def _figures(sets: Sequence[EvaluationSet], by_set: dict[str, list[Answer]]) -> dict[str, Any]:
     answers = [a for each in sets for a in by_set[each.name]]
     prompts = _by_prompt(answers)
     unjudged = [p for p in prompts if all(a.reward is None for a in p)]
-    counted = _by_prompt(a for a in answers if a.failed or a.reward is not None)
-    rewards = [[floor if a.reward is None else a.reward for a in p] for p in counted]
-    if len(unjudged) == len(prompts):
-        rewards = []
-    marks = _marks([by_set[each.name] for each in sets]) if rewards else []
+    missing = list(filter(_is_missing, answers))
+    present = [a for a in answers if not _is_missing(a)]
+    counted = _by_prompt(a for a in answers if a.reward is not None)
+    rewards = [[a.reward for a in p if a.reward is not None] for p in counted]
+    marks = _marks([by_set[each.name] for each in sets])
     figures = {
+        "incomplete": bool(missing),
+        "missing_samples": len(missing),
+        "error": missing[0].failed[:MAX_ERROR_CHARS] if missing else "",
         "reward/mean": _mean_of_means(rewards),
         "reward_stderr": _standard_error(rewards),
         "accuracy": _mean_of_means(marks),
@@ -88,10 +92,8 @@ def _figures(
         "unjudged": len(unjudged),
         "samples": len(answers),
         "failed_samples": sum(bool(a.failed) for a in answers),
-        "failed_share": _mean_of_means(
-            [[bool(a.failed or a.at_floor) for a in p] for p in counted]
-        ),
-        "truncated": _mean_of_means([[a.truncated for a in p] for p in prompts]),
+        "failed_share": _mean_of_means([[a.at_floor for a in p] for p in counted]),
+        "truncated": _mean_of_means([[a.truncated for a in p] for p in _by_prompt(present)]),
     }
     if (k := sets[0].samples) > 1 and all(each.samples == k for each in sets):
         figures |= {"samples_per_prompt": k, f"mean@{k}": figures["accuracy"]}
@@ -100,7 +102,7 @@ def _figures(
     episodes = sums_of(a.transcript for a in answers if a.transcript)
     return {
         **figures,
-        **reward_metrics(a.log for a in answers),
+        **reward_metrics([*(a.log for a in present), *map(_failure_counts, missing)]),
         **{f"episodes/{key}": value for key, value in episodes.items()},
     }
 
@@ -112,18 +114,20 @@ def _details(
     request: EvalRequest,
     config: Sections,
 ) -> dict[str, Any]:
-    """What `torchtitan eval` adds. Failed answers still have the rewards that training gives."""
+    """What `torchtitan eval` adds. Penalized answers still have the rewards that training gives."""
     answers = [a for each in sets for a in by_set[each.name]]
-    counted = [a for a in answers if a.failed or a.reward is not None]
-    rewards = [floor if a.at_floor or a.reward is None else a.reward for a in counted]
+    present = [a for a in answers if not _is_missing(a)]
+    counted = [a for a in answers if a.reward is not None]
+    rewards = [floor if a.at_floor else a.reward for a in answers if a.reward is not None]
     marks, least = _marks([by_set[each.name] for each in sets]), request.pass_reward
     if least is not None or not marks:
         least = 1.0 if least is None else least
         marks = [[float(_reaches(a, least)) for a in p] for p in _by_prompt(counted)]
     size, prompts = config.rl.samples_per_prompt, _by_prompt(answers)
     groups = [p[i : i + size] for p in prompts for i in range(0, max(1, len(p) - size + 1), size)]
+    groups = [[a for a in group if not _is_missing(a)] for group in groups]
     flat = [not has_signal(np.array([a.reward for a in g], np.float32)) for g in groups if g[1:]]
-    tokens = [a.tokens for a in answers if a.response is not None]
+    tokens = [a.tokens for a in present if a.response is not None]
     alike = all(each.samples == sets[0].samples for each in sets)
     return {
         **({"samples_per_prompt": sets[0].samples, **sets[0].sampling._asdict()} if alike else {}),
@@ -131,7 +135,7 @@ def _details(
         "pass_reward": least,
         "split": sets[0].split,
         "too_long": sum(each.too_long + len(each.prompts) for each in sets) - len(prompts),
-        "declined_samples": len(answers) - len(counted),
+        "declined_samples": len(present) - len(counted),
         "reward/min": min(rewards, default=None),
         "reward/max": max(rewards, default=None),
         "groups": len(flat),
@@ -146,7 +150,7 @@ def _details(
 def _reaches(answer: Answer, least: float) -> bool:
     """Weights such as 0.7, 0.2 and 0.1 add up to slightly less than 1."""
     reward = answer.reward or 0.0
-    return not _has_no_score(answer) and (reward >= least or math.isclose(reward, least))
+    return not _is_penalized(answer) and (reward >= least or math.isclose(reward, least))
 
 
 def _passes(marks: Sequence[Sequence[float]], k: int) -> dict[str, float | None]:
@@ -158,16 +162,26 @@ def _marks(sets: Sequence[Sequence[Answer]]) -> list[list[float]]:
     """How right each answer is, by prompt. Empty unless the reward tells that in every set."""
     marks = []
     for answers in sets:
-        key = accuracy_key(a.log for a in answers if not (a.failed or a.blamed))
-        if not key and any(a.reward is not None and not a.blamed for a in answers):
+        scored = [a for a in answers if a.reward is not None]
+        key = accuracy_key(a.log for a in scored if not (a.failed or a.blamed))
+        if not key and any(not a.blamed for a in scored):
             return []
-        for prompt in _by_prompt(a for a in answers if _has_no_score(a) or key in a.log):
-            marks.append([0.0 if _has_no_score(a) else a.log[key][0] for a in prompt])
+        for prompt in _by_prompt(a for a in scored if _is_penalized(a) or key in a.log):
+            marks.append([0.0 if _is_penalized(a) else a.log[key][0] for a in prompt])
     return marks
 
 
-def _has_no_score(answer: Answer) -> bool:
-    """It has failed, or has the error reward or the timeout reward."""
+def _is_missing(answer: Answer) -> bool:
+    return bool(answer.failed) and answer.reward is None
+
+
+def _failure_counts(answer: Answer) -> RewardLog:
+    """Which functions have failed. What the others gave a missing answer is left out."""
+    return {key: values for key, values in answer.log.items() if key.split("/")[2:] == ["failed"]}
+
+
+def _is_penalized(answer: Answer) -> bool:
+    """Whether the answer's reward is the error reward or the timeout reward."""
     return bool(answer.failed or answer.blamed or not answer.log)
 
 

@@ -79,10 +79,9 @@ class RunExports:
             return
         best = patiently(self._folder.export_best, lambda: self._select_series(record["series"]))
         floor = record["reward/floor"]
-        # In an evaluation, a failed answer gets the floor: the lowest reward of the series so far,
-        # and at most 0. The floor may have dropped since the best export was evaluated. Adjust that
-        # export's mean reward to the current floor, so that failures count the same in both
-        # evaluations.
+        # In an evaluation, "the lowest reward" is the floor: the lowest of the series so far, and
+        # at most 0. The floor may have dropped since the best export was evaluated. Adjust that
+        # export's mean reward to the current floor, so that such answers count the same in both.
         correction = best.get("eval_failed_share", 0) * (floor - best.get("eval_floor", 0))
         if record["reward/mean"] > best.get("eval_reward", -math.inf) + correction:
             await self._export(
