@@ -30,6 +30,7 @@ from torchtitan_rl_ft.rollout.context import RolloutContext
 from torchtitan_rl_ft.rollout.deadlock import DeadlockGuard
 from torchtitan_rl_ft.rollout.evaluation.evaluator import Evaluator
 from torchtitan_rl_ft.rollout.group_pool import GroupPool
+from torchtitan_rl_ft.rollout.learning_signal import require_gradient, require_rewards
 from torchtitan_rl_ft.rollout.serving_client import ServedPolicy
 from torchtitan_rl_ft.rollout.starvation import RolloutStalled
 from torchtitan_rl_ft.rollout.wrong_engines.guard import EngineGuard
@@ -78,7 +79,7 @@ class RolloutLoop:
         """Generate and seal batches until the ledger records how the job ends.
 
         Raises:
-            RolloutStalled: The role cannot get samples to train on.
+            RolloutStalled: The role cannot get samples to train on, or no step had a gradient.
             ConfigError: The user's settings, data or code cannot work.
             JournalError: The journal cannot be read or written.
             DumpWriteError: A batch cannot be written to its dump file.
@@ -140,6 +141,7 @@ class RolloutLoop:
         self._evaluator.evaluate_tip(plan.evaluate)
         if plan.seal and batches.engine_check.poll(self._context.background):
             await batches.seal(plan.seal)
+            require_rewards(self._context.config.rl, self._context.journal)
         elif plan.shorten:
             batches.shorten_run_to_data()
         elif plan.phase == "waiting_for_final_policy":
@@ -198,6 +200,10 @@ class RolloutLoop:
             if not self._evaluator.evaluate(policy):
                 return
             await self._batches.engine_check.run()
+        if context.trains:
+            self._ledger.flush_metrics()
+            rl, step = context.config.rl, policy.version.step
+            await asyncio.to_thread(require_gradient, rl, context.run.metrics, step)
         exported = await race(self._export_final(policy), self._until_overtaken(policy))
         if exported and policy == context.policy.serving(context.journal.tip):
             done = "steps are committed" if context.trains else "rollouts are dumped"

@@ -300,7 +300,8 @@ class RLSection:
 
     max_dropped_batches: PositiveInt = 10
     """Stop the job when this many batches' worth of prompt groups are dropped in a row. If
-    dynamic_sampling dropped them, the job ends normally after its last full batch."""
+    dynamic_sampling dropped them, the job ends normally after its last full batch. Also stop it if
+    the run's first batches, this many, have no reward at all."""
 
     max_flat_batches: Annotated[NonNegativeInt, Unused(_TEACHER)] = 0
     """Stop the job after this many batches in a row in which every prompt group has equal rewards,
