@@ -172,6 +172,14 @@ class RunFolder:
         return self.path / "images"
 
     @property
+    def plugins(self) -> Path:
+        return self.path / "plugins"
+
+    @property
+    def plugin_history(self) -> Path:
+        return self.plugins / "history.json"
+
+    @property
     def rollback(self) -> Path:
         return self.path / "rollback.json"
 

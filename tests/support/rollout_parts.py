@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
@@ -22,8 +23,12 @@ from torchtitan_rl_ft.journal.ledger import Ledger
 from torchtitan_rl_ft.journal.records import CommitRecord, Member, SealedBatch, next_token
 from torchtitan_rl_ft.journal.store import Journal
 from torchtitan_rl_ft.models.tiny import EOS, tiny_tokenizer
+from torchtitan_rl_ft.plugins.failures import Failure, failure
+from torchtitan_rl_ft.rewards.conventions import native_caller
 from torchtitan_rl_ft.rewards.filters import InProcessFilter
-from torchtitan_rl_ft.rewards.functions import InProcessReward
+from torchtitan_rl_ft.rewards.functions import Failed
+from torchtitan_rl_ft.rewards.scores import Score
+from torchtitan_rl_ft.rewards.scoring import RewardSet
 from torchtitan_rl_ft.rewards.weighted import Term, WeightedRewards
 from torchtitan_rl_ft.rollout.batch_builder import BatchBuilder
 from torchtitan_rl_ft.rollout.context import RolloutContext
@@ -55,11 +60,35 @@ def context(seed: int = 0) -> PluginContext:
     return PluginContext(seed, TOKENIZER, Path("nowhere"))
 
 
+class LocalWorkers:
+    """Stands in for `RewardWorkers`, and calls a test's closure on the event loop."""
+
+    name, batched = "rl.reward = 'reward'", ()
+
+    def __init__(self, reward, timeout_s: float) -> None:
+        self._reward, self._timeout_s = native_caller(reward), timeout_s
+
+    async def call(self, prompt, responses, positions):
+        (response,) = responses
+        try:
+            async with asyncio.timeout(self._timeout_s):
+                result = self._reward(prompt, response)
+                return {
+                    "reward": [Score.of(await result if inspect.isawaitable(result) else result)]
+                }
+        except TimeoutError:
+            return Failed("reward", Failure("timed out", timed_out=True))
+        except Exception as e:
+            return Failed("reward", Failure.of(failure(e)))
+
+    async def close(self) -> None:
+        pass
+
+
 def judge_of(reward, group_filter=None, *, timeout_s: float) -> Scorer:
-    rewards = WeightedRewards([Term("reward", "reward", InProcessReward(reward, timeout_s))])
-    if group_filter is None:
-        return Scorer(rewards)
-    return Scorer(rewards, InProcessFilter(group_filter).reason_to_drop)
+    sets = [RewardSet(LocalWorkers(reward, timeout_s))]
+    rewards = WeightedRewards([Term("reward", "reward", "native")], sets)
+    return Scorer(rewards, group_filter and InProcessFilter("filter", group_filter))
 
 
 class ScriptedServing:

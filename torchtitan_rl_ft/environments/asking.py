@@ -18,11 +18,11 @@ END = "end"
 
 
 class ModelError(Exception):
-    """`step` raises this to end the episode with the outcome "error". Nothing is replayed."""
+    """`get_reward` raises this if an agent has failed because its episode reached a limit."""
 
 
 class Unsupported(Exception):
-    """The job cannot serve the user's code. However often that repeats, the model is not blamed."""
+    """The job cannot serve the user's code. That never gets the error reward."""
 
 
 @dataclass(frozen=True)

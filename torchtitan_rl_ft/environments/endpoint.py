@@ -16,7 +16,6 @@ from typing import Any
 from torchtitan_rl_ft.environments.exchanges import Attempt, Exchanges
 from torchtitan_rl_ft.environments.openai_format import MODEL, Refusal, Request, completion, loads
 from torchtitan_rl_ft.environments.responses_format import Responses
-from torchtitan_rl_ft.plugins import network
 
 HOST = "127.0.0.1"
 CHAT, RESPONSES = "/v1/chat/completions", "/v1/responses"
@@ -28,14 +27,12 @@ class Endpoint:
         self._listener = socket.create_server((HOST, 0))
         self._listener.settimeout(None)
         self._address = HOST, self._listener.getsockname()[1]
-        network.own_addresses.add(self._address)
         self.base_url = f"http://{HOST}:{self._address[1]}/v1"
         self.api_key = secrets.token_hex(24)
         self.exchanges, self.responses = Exchanges(), Responses()
         threading.Thread(target=self._accept, name="endpoint", daemon=True).start()
 
     def close(self) -> None:
-        network.own_addresses.discard(self._address)
         self._listener.shutdown(socket.SHUT_RDWR)  # ends `_accept`
 
     def _accept(self) -> None:

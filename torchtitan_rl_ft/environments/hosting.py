@@ -20,8 +20,8 @@ from torchtitan_rl_ft.environments.masking import Mask
 from torchtitan_rl_ft.environments.protocol import Message
 from torchtitan_rl_ft.plugins import loading
 from torchtitan_rl_ft.plugins.awaiting import awaited
+from torchtitan_rl_ft.plugins.failures import failure
 from torchtitan_rl_ft.plugins.typed_json import Tag, join
-from torchtitan_rl_ft.plugins.workers.child import failure
 from torchtitan_rl_ft.rewards.conventions import TRL, detect, uses_environments
 from torchtitan_rl_ft.rewards.worker import RewardWorker
 
@@ -79,13 +79,7 @@ class EnvironmentHost:
         hosted = [spec for spec in rewards if _needs_instance(spec)]
         for spec in hosted:
             self._reward(spec)
-        by_column = isinstance(environment, ToolEnvironment) and environment.by_column
-        return {
-            "has_reward": has_reward,
-            "snapshots": snapshots,
-            "hosted": hosted,
-            "by_column": by_column,
-        }
+        return {"has_reward": has_reward, "snapshots": snapshots, "hosted": hosted}
 
     def reset(
         self, row: dict[str, Any], seed: int, expected: str = "", types: Tag = None
@@ -127,7 +121,8 @@ class EnvironmentHost:
         try:
             return {"reward": results.number(self._optional("get_reward"))}
         except ModelError as e:
-            return {"reward": None} | _model_error(e)
+            # Not under "error", which means that the instance is lost.
+            return {"reward": None, "model_error": " ".join(str(e).split())}
 
     def score(self, spec: str, request: dict[str, Any]) -> Answer:
         played = self._environment
@@ -137,8 +132,7 @@ class EnvironmentHost:
         try:
             return {"score": self._reward(spec).answer(request)["scores"][0]}
         except (Exception, SystemExit) as e:  # the user's code; the episode must not run again
-            failed = failure(e)
-            return {"traceback": failed.pop("traceback"), "failure": failed}
+            return {"failure": failure(e)}
 
     def close(self) -> None:
         if self._playing:
@@ -160,12 +154,7 @@ class EnvironmentHost:
         environment, snapshot = self._environment, None
         if not self._setup.stateful:  # there is no snapshot to carry the generators
             seeding.seed(self._seed, turn)
-        try:
-            answer = results.of_step(awaited(environment.step(message)))
-        except ModelError as e:
-            names.take(names.PLAYING)
-            ended = results.of_step(([], None, True))
-            return ended | {"snapshot": None, "calls": []} | _model_error(e)
+        answer = results.of_step(awaited(environment.step(message)))
         ask = None if answer["done"] else self._ask()
         answer |= {"ask": ask, "digest": self._mask.digest(answer["messages"])}
         for each in answer["messages"]:
@@ -193,12 +182,6 @@ class EnvironmentHost:
     def _optional(self, name: str) -> Any:
         method = getattr(self._environment, name, None)
         return awaited(method()) if method else None
-
-
-def _model_error(error: ModelError) -> Answer:
-    """Not under "error", which means that the instance is lost."""
-    text = " ".join((str(error) or repr(error)).split())
-    return {"model_error": text, "traceback": failure(error.__cause__ or error)["traceback"]}
 
 
 def _call_id(*identity: Any) -> str:

@@ -12,11 +12,10 @@ import contextlib
 import hashlib
 import logging
 import os
-import re
 import shutil
 from collections import Counter
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -27,25 +26,23 @@ from torchtitan_rl_ft.config.derived.plugin_spec import PluginSpec, reward_specs
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.environments import handover
 from torchtitan_rl_ft.environments.asking import Ask, Cue
-from torchtitan_rl_ft.environments.capacity import Capacity
 from torchtitan_rl_ft.environments.hosting import Answer, Setup
 from torchtitan_rl_ft.environments.masking import Mask
-from torchtitan_rl_ft.environments.processes import Disconnected, Template, Unserved, accepted, call
+from torchtitan_rl_ft.environments.processes import Template, accepted, call
 from torchtitan_rl_ft.environments.protocol import Message, Tool
 from torchtitan_rl_ft.environments.worker import OVERTIME_S
 from torchtitan_rl_ft.exit_codes import is_transient, transient_if
 from torchtitan_rl_ft.host import open_files
 from torchtitan_rl_ft.liveness import clock
-from torchtitan_rl_ft.plugins.call_log import plugins_folder
-from torchtitan_rl_ft.plugins.network import Contact
-from torchtitan_rl_ft.plugins.outages import NETWORK_TRIES, Call, Outages, Verdict
+from torchtitan_rl_ft.plugins.controls import Control
+from torchtitan_rl_ft.plugins.failures import Failure
 from torchtitan_rl_ft.plugins.protocols import Prompt, Response
 from torchtitan_rl_ft.plugins.typed_json import split
 from torchtitan_rl_ft.plugins.workers.channel import WorkerTimeout
 from torchtitan_rl_ft.plugins.workers.process import Worker, WorkerDied, WorkerRefused, kill
-from torchtitan_rl_ft.rewards.culprits import result_of
 from torchtitan_rl_ft.rewards.questions import NoJudge, Ticket, with_judges
 from torchtitan_rl_ft.rewards.scores import Score
+from torchtitan_rl_ft.rewards.weighted import reward_turn
 from torchtitan_rl_ft.run_folder import ProcessId, is_supervised, start_count
 
 if TYPE_CHECKING:
@@ -74,49 +71,28 @@ UNCLAIMED_S = 3600.0
 step's own time limit."""
 
 NEVER_SUCCEEDS_CALLS = 32
-"""A tool that has failed this many times without a single success is reported as broken."""
+"""A tool that has failed this many times without a single success gets a warning."""
 
 
 class InstanceLost(Exception):
     """An episode's environment cannot be used any more, because its worker has ended or its code
     has raised.
 
-    The message names the call and the error.
+    `killed` says that the worker ended by SIGKILL or with an unknown status, as after a kill from
+    outside.
     """
 
-    @property
-    def contact(self) -> Contact:
-        """The network services that the failed call used, and how they answered."""
-        cause = self.__cause__
-        return cause.contact if isinstance(cause, WorkerDied | WorkerTimeout) else Contact()
+    def __init__(self, failure: Failure, *, killed: bool = False) -> None:
+        super().__init__(failure.error)
+        self.failure, self.killed = failure, killed
 
-    @property
-    def blameless(self) -> bool:
-        """Whether the model cannot have caused the error, because a service failed or the
-        environment asked for something that the job does not support."""
-        return isinstance(self.__cause__, Disconnected | Unserved)
-
-    @property
-    def worker_ended(self) -> bool:
-        """Whether the worker's process has ended, rather than raised an error or timed out."""
-        return type(self.__cause__) is WorkerDied
-
-    @property
-    def killed(self) -> bool:
-        """Whether the worker ended by SIGKILL or with an unknown status, which suggests that it was
-        killed from outside."""
-        return self.worker_ended and str(self).endswith(("SIGKILL)", "ended"))
-
-
-class NoInstance(InstanceLost):
-    """A worker could not be started, or the environment's constructor failed.
-
-    Neither has seen a data row, so no prompt or reply is at fault.
-    """
-
-
-class CallTimeout(InstanceLost):
-    """A call exceeded environment.timeout_s, and its worker was killed."""
+    @classmethod
+    def of(cls, what: str, error: Exception) -> InstanceLost:
+        """From the error of a worker's call. `what` names the call."""
+        known = error.failure if isinstance(error, WorkerRefused) else Failure("")
+        failure = replace(known, error=f"{what}: {error}")
+        killed = type(error) is WorkerDied and str(error).endswith(("SIGKILL)", "ended"))
+        return cls(failure, killed=killed)
 
 
 @dataclass(frozen=True)
@@ -135,18 +111,9 @@ class Step:
     and its stop strings. It is None if the environment is not an agent, or if the episode is
     over."""
 
-    error: str = ""
-    """The message of a ModelError that the environment raised to end the episode, or else empty."""
-
     digest: str = ""
     """A hash of the messages before they were shortened (see `Mask.digest`). A recovery compares it
     to tell whether a repeated step gave the same result."""
-
-    unreachable: str = ""
-    """The error of a tool whose network service failed, or else empty. `messages` also has this
-    error, as the tool's result."""
-
-    contact: Contact = field(default_factory=Contact)
 
 
 class Instance:
@@ -167,43 +134,38 @@ class Instance:
         """What an agent requests for its first reply. `reset` sets it; other environments leave it
         None."""
         self.model_error = ""
-        """The message of a ModelError that `step` or `get_reward` has raised, or else empty."""
-        self.contact = Contact()
-        """The network services that the last call used, and how they answered. All the calls that
-        `finish` makes count as one."""
+        """The message of a ModelError that `get_reward` has raised, or else empty."""
 
     async def reset(
         self, row: dict[str, Any], seed: int, expected: str = ""
     ) -> tuple[list[Message], list[Tool]]:
         """Begin an episode for the data `row`, and return its first messages and its tools.
 
-        If the environment reports that it is busy, this waits and tries again. It gives up once no
-        episode of the pool has advanced for `environment.timeout_s`. When an agent's episode is
-        repeated, `expected` identifies the first request that the journal has of it (see
-        `Cue.expected`).
+        If the environment reports that it is busy, this tries again as long as other episodes hold
+        instances and advance. When an agent's episode is repeated, `expected` identifies the first
+        request that the journal has of it (see `Cue.expected`).
         """
         pool = self._pool
         began_s = clock.now()
         pauses = doubling(BUSY_RETRY_S, MAX_BUSY_RETRY_S)
         row, types = split(row)
+        arguments = {"row": row, "types": types, "seed": seed}
         try:
             while True:
-                answer = await self._ask(
-                    "reset", row=row, types=types, seed=seed, expected=expected
-                )
+                answer = await self._ask("reset", expected=expected, **arguments)
                 if "busy" not in answer:
                     break
-                if clock.now() - max(began_s, pool._progress_s) > self._timeout_s:
-                    raise InstanceLost(
-                        f"reset: the environment stayed busy for {self._timeout_s:g} s "
-                        f"(environment.timeout_s) while no episode advanced: {answer['busy']}"
-                    )
+                limit_s = self._timeout_s if pool._holders else MAX_BUSY_RETRY_S
+                if clock.now() - max(began_s, pool._progress_s) > min(limit_s, self._timeout_s):
+                    error = f"reset: the environment stays busy: {answer['busy']}"
+                    raise InstanceLost(Failure(error, blameless=True))
                 freed = pool._waiting[self] = asyncio.Event()
                 await wait_up_to(freed.wait(), next(pauses))
         finally:
             pool._waiting.pop(self, None)
         pool._progress_s = clock.now()
-        pool.capacity.hold(self)
+        pool._holders.add(self)
+        pool.control.offer(lambda: arguments)
         self.first_ask = Ask(**answer["ask"]) if answer["ask"] else None
         return answer["messages"], answer["tools"]
 
@@ -237,95 +199,39 @@ class Instance:
         if not answer:
             answer = await self._ask("step", job=pool._job, cue=vars(cue or Cue()), **request)
         pool._progress_s = clock.now()
-        contact = self.contact
         for name, failure in answer.pop("calls"):
-            # If a call's arguments contain a URL, the model has chosen the address. A failure to
-            # reach it then says nothing about the tool's own service.
-            if failure and Contact.of(failure).failed and "://" not in str(calls):
-                answer["unreachable"] = f"step: the tool {name} {failure['error']}"
-                contact = Contact.of(failure)
-            else:
-                pool._count_call(name, failure)
-        ask = answer.pop("ask", None)
+            pool._count_call(name, failure)
+        ask = answer["ask"] and Ask(**answer["ask"])
         return Step(
-            **answer, error=self.model_error, ask=Ask(**ask) if ask else None, contact=contact
+            answer["messages"],
+            answer["reward"],
+            answer["done"],
+            answer["snapshot"],
+            ask,
+            answer["digest"],
         )
 
     async def get_reward(self) -> float | None:
         """Return the environment's final reward, or None if it gives none."""
         return (await self._ask_reward("get_reward"))["reward"]
 
-    async def finish(
-        self, prompt: Prompt, response: Response, outages: Outages | None = None
-    ) -> tuple[float | None, dict[str, Score]]:
-        """Compute the rewards of a finished episode that need its environment instance.
-
-        Return the result of the environment's `get_reward`, and the score of each reward function
-        in `pool.hosted_rewards`, by its spec. If `outages` is given, a reward function whose
-        service fails waits for that service, and ServiceDown is raised if the outage lasts too
-        long.
-        """
+    async def score(self, spec: str, prompt: Prompt, response: Response) -> Score | Failure:
+        """Call one of `pool.hosted_rewards` on the finished episode. If the function raises, the
+        instance stays usable."""
         pool = self._pool
-        limit_s = self._pool._reward_timeout_s
-        reward = await self.get_reward()
-        scores = dict.fromkeys(pool.hosted_rewards, Score())
-        if self.model_error:
-            return reward, scores
-        for spec in scores:
-            request = {
-                "prompt": prompt.to_json(),
-                "prompt_ids": [],
-                "responses": [vars(response)],
-                "sample": 0,
-                "step": pool._step(),
-                "epochs_per_step": pool.epochs_per_step,
-            }
-            try:
-                call = Call(outages, f"rl.reward = {spec!r}", prompt.index) if outages else None
-                scores[spec] = await self._score(call, limit_s, spec=spec, request=request)
-            except CallTimeout as e:
-                # A service may have caused the timeout, and the worker is killed now. Let the
-                # episode decide whether to retry with a new instance.
-                if outages and e.contact.used:
-                    raise
-                scores[spec] = Score(error=f"timed out after {limit_s:g} s (rl.reward_timeout_s)")
-                break
-        return reward, scores
-
-    async def _score(self, call: Call | None, limit_s: float, **arguments: Any) -> Score:
-        """Run one reward function in the worker.
-
-        If `call` is given, it decides after each failure whether to retry, or whether the model or
-        a service is at fault (plugins/outages.py).
-        """
-        if call is None:
-            return await self._score_once(limit_s, arguments)
-        with contextlib.closing(call):
-            while True:
-                score = await self._score_once(limit_s, arguments)
-                if not score.error:
-                    break
-                tries = NETWORK_TRIES if score.contact.used else 1
-                verdict = await call.failed(result_of(score), tries)
-                if verdict is not Verdict.RETRY:
-                    return replace(score, cause="" if verdict is Verdict.MODEL else "service")
-                call.begin()
-            call.succeeded(score.contact)
-        return score
-
-    async def _score_once(self, limit_s: float, arguments: dict[str, Any]) -> Score:
-        """Call one reward function in the worker. Its exception becomes a failed score."""
-        earlier = self.contact
-        answer = await self._ask_reward("score", limit_s, **arguments)
-        if failed := answer.get("failure"):
-            score = Score.failed(failed["error"], Contact.of(failed))
-        else:
-            score = Score(**answer["score"], contact=self.contact)
-        # `self.contact` says which network services the whole of `finish` used. Keep the value from
-        # the first call that used any. A failed reward's value is only stored in its score.
-        if earlier.used or score.error:
-            self.contact = earlier
-        return score
+        request = {
+            "prompt": prompt.to_json(),
+            "prompt_ids": [],
+            "responses": [vars(response)],
+            "sample": 0,
+            "step": pool._step(),
+            "epochs_per_step": pool.epochs_per_step,
+        }
+        async with pool.reward_turn or contextlib.nullcontext():
+            answer = await self._ask_reward(
+                "score", pool._reward_timeout_s, spec=spec, request=request
+            )
+        return Failure.of(answer["failure"]) if "failure" in answer else Score(**answer["score"])
 
     def release(self) -> None:
         """End the episode in the background, and then return its worker to the pool.
@@ -362,7 +268,9 @@ class Instance:
             if waiting := [freed for freed in pool._waiting.values() if not freed.is_set()]:
                 waiting[0].set()
             pool._free.release()
-            pool.capacity.free(self)
+            if self in pool._holders:
+                pool._holders.remove(self)
+                pool._progress_s = clock.now()
         if self._file:
             with contextlib.suppress(OSError):
                 await asyncio.to_thread(self._file.unlink)
@@ -387,23 +295,19 @@ class Instance:
     async def _ask(self, method: str, limit_s: float = 0.0, **arguments: Any) -> Answer:
         """Call `method` in the worker, and return its answer.
 
-        A `limit_s` of 0 stands for `environment.timeout_s`. Raises InstanceLost, or its subclass
-        CallTimeout.
+        A `limit_s` of 0 stands for `environment.timeout_s`. Raises InstanceLost.
         """
         try:
             answer = accepted(
                 await call(self._worker, method, limit_s or self._timeout_s, **arguments)
             )
         except WorkerTimeout as e:
-            raise CallTimeout(f"{method}: {e} (environment.timeout_s)") from e
+            key = "rl.reward_timeout_s" if method == "score" else "environment.timeout_s"
+            raise InstanceLost(Failure(f"{method}: {e} ({key})", timed_out=True)) from e
         except WorkerDied as e:
             self._failed = True
-            raise InstanceLost(f"{method}: {e}") from e
-        self.contact = Contact.of(answer)
-        answer.pop("contact", None)
-        if "model_error" in answer:
-            self.model_error = answer.pop("model_error")
-            self._pool._show_first(self.model_error, answer.pop("traceback"))
+            raise InstanceLost.of(method, e) from e
+        self.model_error = answer.pop("model_error", self.model_error)
         return answer
 
 
@@ -424,14 +328,6 @@ class EnvironmentPool:
     hosted_rewards: list[str]
     """The specs of the reward functions in `rl.reward` that take an `environments` argument. They
     need the episode's environment object, so they run in its worker."""
-
-    by_column: bool
-    """Whether the job has several environment factories, between which each row chooses with its
-    column "environment"."""
-
-    tools_broken = ""
-    """A description of the last tool error, if a tool has failed many times and no tool has ever
-    succeeded. Otherwise it is empty."""
 
     def __init__(
         self, resolved: Resolved, warn: Callable[[str], None], step: Callable[[], int]
@@ -465,12 +361,14 @@ class EnvironmentPool:
         self._succeeded: set[str] = set()
         self._once = Once()
         self._closed = False
-        self.capacity = Capacity(lambda e: isinstance(e, InstanceLost) and not e.worker_ended, warn)
+        self._holders: set[Instance] = set()
+        self.control = Control(self._resets)
+        self.reward_turn = reward_turn(resolved.sections.rl)
         # Under a supervisor, a worker finishes its step even if this process dies, and leaves the
         # result in a file for the restarted role (see handover.py).
         hands_over = self.recovery == "resume" and is_supervised()
         self._job = ProcessId.of(os.getppid()) if hands_over else None
-        self._folder = plugins_folder(run) / "steps"
+        self._folder = run.plugins / "steps"
         self._inherited: set[Path] = set()
 
     @classmethod
@@ -494,6 +392,8 @@ class EnvironmentPool:
             try:
                 await pool._probe(reward_specs(resolved.sections.rl.reward or []))
             except (WorkerDied, WorkerTimeout, OSError) as e:
+                if isinstance(e, WorkerRefused):
+                    logger.info("the environment failed to load:\n%s", e.failure.traceback)
                 named = str(e).startswith(("environment.", "rl.reward"))
                 problem = str(e) if named else f"{key} = {resolved.get(key)!r}: {e}"
                 may_pass = is_transient(e) or isinstance(e, WorkerTimeout)
@@ -522,27 +422,22 @@ class EnvironmentPool:
         except BaseException as e:
             self._free.release()
             if isinstance(e, WorkerDied | WorkerTimeout | OSError):
-                raise NoInstance(f"cannot start a worker: {e}") from e
+                raise InstanceLost.of("cannot start a worker", e) from e
             raise
 
-    async def start(
-        self, reset: Callable[[Instance], Awaitable[T]], *, fresh: bool = False
-    ) -> tuple[Instance, T]:
-        """Acquire an instance, call `reset` on it, and return the instance with that call's result.
-
-        A failure may only mean that the environment's server is full. So while other episodes hold
-        instances, this waits and tries again. Otherwise it raises InstanceLost.
-        """
-
-        async def attempt(fresh: bool) -> tuple[Instance, T]:
-            instance = await self.acquire(fresh=fresh)
+    async def _resets(self, arguments: dict[str, Any]) -> bool:
+        """Return whether a reset that has worked before works in a new worker. That worker is not
+        one of `environment.workers`, because waiting episodes may hold all of them."""
+        try:
+            worker = await self._fork()
             try:
-                return instance, await reset(instance)
-            except BaseException:
-                instance.release()
-                raise
-
-        return await self.capacity.enter(attempt, fresh=fresh)
+                accepted(await call(worker, "construct", self._start_timeout_s))
+                answer = await call(worker, "reset", self._config.timeout_s, **arguments)
+                return "busy" not in accepted(answer)
+            finally:
+                await self._retire([worker])
+        except (WorkerDied, WorkerTimeout, OSError):
+            return False
 
     async def close(self) -> None:
         """Stop all workers, after giving the released episodes a short time to close."""
@@ -582,7 +477,6 @@ class EnvironmentPool:
                 "'abandon'"
             )
         self.has_reward = found["has_reward"]
-        self.by_column = found["by_column"]
         self.hosted_rewards = self._setup.rewards = found["hosted"]
         if rewards == self.hosted_rewards:
             self._idle.append(worker)
@@ -628,42 +522,15 @@ class EnvironmentPool:
         """
         if failure is None:
             self._succeeded.add(tool)
-            self.tools_broken = ""
             return
         self._failures[tool] += 1
         count = self._failures[tool]
         error = failure["error"]
-        if count >= NEVER_SUCCEEDS_CALLS and not self._succeeded:
-            self.tools_broken = f"no call has succeeded; the tool {tool} {error}"
         if count == 1:
             logger.info("the tool %s failed:\n%s", tool, failure["traceback"])
             self._warn(f"the tool {tool} {error}. The model gets such errors as the result")
         elif count == NEVER_SUCCEEDS_CALLS and tool not in self._succeeded:
             self._warn(f"the tool {tool} has failed in all of its {count} calls. The last {error}")
-
-    def _show_first(self, error: str, traceback: str) -> None:
-        """Warn about the first error that counts as the model's failure, because its real cause may
-        be a bug in the user's agent.
-
-        The console shows only the first line of a warning, so that line includes a short form of
-        the stack.
-        """
-        if not self._once.first("model"):
-            return
-        found = re.findall(r'File "(.+)", line (\d+), in (.+)', traceback)
-        frames = [
-            f"{Path(file).name}:{line} in {name}"
-            for file, line, name in reversed(found)
-            if not re.search(r"/(torchtitan_rl_ft/environments|asyncio)/", file)
-        ]
-        if len(frames) > 7:
-            frames = [*frames[:3], "...", *frames[-3:]]
-        where = f", at {' <- '.join(frames)}" if frames else ""
-        self._warn(
-            f"the first error that counts as the model's failure: {error}{where}. "
-            f"Check that it is no bug in {self._config.key}; "
-            f"rollout's log has every traceback\n{traceback}"
-        )
 
     def _close_failed(self, error: InstanceLost) -> None:
         """Report that an environment's `close` has failed: as a warning the first time, and later

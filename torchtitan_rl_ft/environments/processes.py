@@ -23,7 +23,6 @@ from torchtitan_rl_ft.environments import boot, template
 from torchtitan_rl_ft.environments.hosting import Answer, Setup
 from torchtitan_rl_ft.exit_codes import Transient, transient_if, was_killed
 from torchtitan_rl_ft.host import process
-from torchtitan_rl_ft.plugins.network import Contact
 from torchtitan_rl_ft.plugins.stacks import DUMP_SIGNAL
 from torchtitan_rl_ft.plugins.workers.channel import Channel, WorkerTimeout
 from torchtitan_rl_ft.plugins.workers.process import (
@@ -42,24 +41,13 @@ FORK_TIMEOUT_S = 30.0
 LARGE_IMPORT_BYTES = 200 << 20
 
 
-class Disconnected(WorkerRefused):
-    """The environment raised because a service failed."""
-
-
-class Unserved(WorkerRefused):
-    """The environment raised `Unsupported`."""
-
-
 async def call(
     worker: Worker, method: str, timeout_s: float, /, job: ProcessId | None = None, **arguments: Any
 ) -> Answer:
     """Call a method of the worker's `EnvironmentHost`. With `job`, the call goes on if this process
     dies, as long as that one lives. Raises WorkerTimeout, WorkerDied."""
     request = {"method": method, "arguments": arguments, "timeout_s": timeout_s}
-    answer = await worker.ask({**request, "job": job and asdict(job)}, timeout_s)
-    if "traceback" in answer:
-        logger.info("%s failed in the environment:\n%s", method, answer["traceback"])
-    return answer
+    return await worker.ask({**request, "job": job and asdict(job)}, timeout_s)
 
 
 class Template:
@@ -176,12 +164,8 @@ class Template:
 
 
 def accepted(answer: Answer) -> Answer:
-    if answer.get("unsupported"):
-        raise Unserved(answer["error"])
     if "error" in answer:
-        contact = Contact.of(answer)
-        problem = transient_if(answer.get("transient"), answer["error"])
-        raise (Disconnected if contact.failed else WorkerRefused)(problem, contact)
+        raise WorkerRefused(answer)
     return answer
 
 

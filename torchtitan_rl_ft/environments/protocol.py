@@ -9,6 +9,8 @@ from __future__ import annotations
 from collections import deque
 from typing import Any, Protocol
 
+from torchtitan_rl_ft.plugins.failures import Busy as Busy
+
 Message = dict[str, Any]
 """A chat message: a dict with `"role"` and `"content"`.
 
@@ -37,7 +39,7 @@ class Environment(Protocol):
 
     The job constructs it with `environment.options` as keyword arguments. An instance plays one
     episode at a time, and each method may be `async`. After an exception, the job discards the
-    instance, and `environment.recovery` decides how the episode continues.
+    instance and tries again with a new one, as `environment.recovery` says.
 
     These members are optional:
 
@@ -92,18 +94,10 @@ class Environment(Protocol):
             episode is done.
 
         Raises:
-            ConnectionError: A service that the environment needs is down. The job never counts this
-                as the model's failure.
+            ConnectionError: A service that the environment needs is down. This never gets
+                `environment.error_reward`.
         """
         ...
-
-
-class Busy(Exception):
-    """Raise this in `Environment.reset` to wait for a resource that other episodes hold.
-
-    The job calls `reset` again later. It gives up once no episode has advanced for
-    `environment.timeout_s`.
-    """
 
 
 unsent_warnings: deque[str] = deque(maxlen=16)

@@ -20,7 +20,6 @@ from torchtitan_rl_ft.environments import names, worker
 from torchtitan_rl_ft.environments.hosting import EnvironmentHost
 from torchtitan_rl_ft.host import hangup
 from torchtitan_rl_ft.host.forking.safety import fork_hazard
-from torchtitan_rl_ft.plugins import network
 from torchtitan_rl_ft.plugins.stacks import log_stack_on_signals
 from torchtitan_rl_ft.plugins.workers.child import ParentChannel
 
@@ -31,7 +30,6 @@ LOAD, FORK, DETACH = b"l", b"f", b"d"
 def serve(control_fd: int) -> None:
     hangup.unblock_for_users_code()
     log_stack_on_signals()
-    network.install(is_worker=True)
     names.take(names.TEMPLATE)
     os.set_inheritable(control_fd, False)
     control, host = socket.socket(fileno=control_fd), EnvironmentHost()

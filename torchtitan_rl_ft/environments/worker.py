@@ -6,6 +6,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import faulthandler
+import functools
 import os
 import select
 import signal
@@ -23,10 +24,10 @@ from torchtitan_rl_ft.environments.protocol import Busy, unsent_warnings
 from torchtitan_rl_ft.environments.results import BadResult
 from torchtitan_rl_ft.host import process
 from torchtitan_rl_ft.plugins.awaiting import event_loop, log_waiting, wait_readable
-from torchtitan_rl_ft.plugins.connections import disconnected
+from torchtitan_rl_ft.plugins.failures import always_waits, failure
 from torchtitan_rl_ft.plugins.load_errors import may_pass
 from torchtitan_rl_ft.plugins.stacks import logging_stack_on_exit
-from torchtitan_rl_ft.plugins.workers.child import ParentChannel, failure
+from torchtitan_rl_ft.plugins.workers.child import ParentChannel
 from torchtitan_rl_ft.rewards.judge import MISPLACED, Ticket, holding, misplaced
 from torchtitan_rl_ft.run_folder import ProcessId
 
@@ -45,7 +46,7 @@ def call(host: EnvironmentHost, request: dict[str, Any]) -> dict[str, Any]:
         answer = _call(host, request)
     if misplaced.is_set():
         misplaced.clear()
-        answer = {"error": MISPLACED, "unsupported": True}
+        answer = {"error": MISPLACED, "blameless": True}
     if warnings := [unsent_warnings.popleft() for _ in range(len(unsent_warnings))]:
         return {**answer, "warnings": warnings}
     return answer
@@ -55,7 +56,7 @@ def _call(host: EnvironmentHost, request: dict[str, Any]) -> dict[str, Any]:
     try:
         return getattr(host, request["method"])(**request["arguments"]) or {}
     except (ConfigError, BadResult) as e:
-        return {"error": str(e), "disconnected": disconnected(e)} | _outlook(request, e)
+        return {"error": str(e), "blameless": always_waits(e)} | _outlook(request, e)
     except BaseException as e:  # the user's code
         if (
             isinstance(e, Busy)
@@ -63,7 +64,8 @@ def _call(host: EnvironmentHost, request: dict[str, Any]) -> dict[str, Any]:
             and request["method"] == "reset"
         ):
             return {"busy": str(e)}
-        return failure(e) | {"unsupported": isinstance(e, Unsupported)} | _outlook(request, e)
+        unsupported = {"blameless": True} if isinstance(e, Unsupported) else {}
+        return failure(e) | unsupported | _outlook(request, e)
 
 
 def _outlook(request: dict[str, Any], error: BaseException) -> dict[str, Any]:
@@ -77,14 +79,12 @@ def serve(host: EnvironmentHost, channel: socket.socket) -> None:
     running: dict[str, Any] = {}
     threading.Thread(target=_watch, args=(channel, running), daemon=True).start()
     pool = ParentChannel(fd, fd, idle=lambda: wait_readable(fd))
-
-    def traced_call(request: dict[str, Any]) -> dict[str, Any]:
-        with contextlib.closing(pool.trace()) as trace, trace.running():
-            answer = call(host, request)
-        return answer | {"contact": vars(trace.contact)} if trace.contact.used else answer
-
     with logging_stack_on_exit():
-        pool.serve({"pid": os.getpid()}, traced_call, lambda request: _limited(request, running))
+        pool.serve(
+            {"pid": os.getpid()},
+            functools.partial(call, host),
+            lambda request: _limited(request, running),
+        )
     _end()
 
 

@@ -13,8 +13,7 @@ from torchtitan_rl_ft.config.loading.file_paths import marked_values
 from torchtitan_rl_ft.config.markers import PLUGIN
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.host.stderr import say
-from torchtitan_rl_ft.plugins import kept_code, settings
-from torchtitan_rl_ft.plugins.call_log import plugins_folder
+from torchtitan_rl_ft.plugins import history, kept_code, settings
 from torchtitan_rl_ft.plugins.sources import Sources, written_mark
 
 LOOK_EVERY_S = 30.0
@@ -58,7 +57,7 @@ def keep(job: Resolved, code: Sources | None, inputs: Path, earlier: Path | None
         used = {path for spec in specs for path in code.imported[code.add(spec)]}
         if key.startswith(("rl.reward", "rl.filter", "environment.")) and used & {*changed}:
             # Its fingerprint covers only the files that the keys name.
-            (plugins_folder(job.run_folder) / "history.json").unlink(missing_ok=True)
+            history.forget(job.run_folder.plugin_history)
 
 
 @contextlib.contextmanager

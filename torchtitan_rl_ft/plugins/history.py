@@ -1,112 +1,119 @@
-"""What a run has learned about its rewards and filter, kept across restarts of the rollout role.
+"""Counts the samples that a run has lost to failed calls, across restarts and resumes.
 
-A crash makes the calls in progress suspects. A suspect is repeated with no other call beside it,
-and is quarantined only if the process dies again. A death without a stack is weak evidence, since
-it may be a SIGKILL from outside.
+The counts describe one version of the user's code. They begin anew when that changes.
 """
 
 from __future__ import annotations
 
 import json
 import logging
-from collections import Counter
-from dataclasses import asdict, dataclass
+from collections.abc import Callable, Collection, Iterable
 from pathlib import Path
 
+from torchtitan_rl_ft.config.derived.plugin_spec import reward_specs
+from torchtitan_rl_ft.config.derived.windows import groups_per_batch
+from torchtitan_rl_ft.config.sections import Sections
 from torchtitan_rl_ft.files import read_if_exists, write_atomic
-from torchtitan_rl_ft.plugins.call_log import Crash
-from torchtitan_rl_ft.plugins.stacks import summarize
+from torchtitan_rl_ft.plugins import loading
 
 logger = logging.getLogger(__name__)
 
-SILENT_DEATHS_TO_ISOLATE = 2
-SILENT_DEATHS_TO_QUARANTINE = 5
+BATCH_SHARE = 1 / 8
+"""A batch may lose this share of its samples, or one prompt group if that is more."""
+
+RUN_SHARE = 0.01
+"""A run may lose this share of its samples so far, plus one prompt group."""
 
 
-@dataclass
-class Suspect:
-    """One function on one prompt."""
-
-    deaths: int = 0
-    isolated: bool = False
-    function: str = ""
-    prompt: str = ""
-    """Both names are set when the call starts alone."""
-
-    error: str = ""
-    """Set once it is quarantined."""
-
-    dump: str = ""
-
-    @property
-    def message(self) -> str:
-        return f"{self.function} on {self.prompt} {self.error}"
-
-    def add_death(self, dump: str) -> None:
-        self.deaths += 1
-        if not self.isolated:
-            self.isolated = bool(dump) or self.deaths >= SILENT_DEATHS_TO_ISOLATE
-        elif dump or self.deaths >= SILENT_DEATHS_TO_QUARANTINE:
-            cause = summarize(dump) or "no stack (out of memory, or an exit in compiled code)"
-            self.error, self.dump = f"ended the rollout process {self.deaths} times: {cause}", dump
+def code_fingerprint(sections: Sections) -> str:
+    """Return a digest of the job's rewards, filter and environment."""
+    environment = [spec for _, spec in sections.environment.plugins]
+    return loading.fingerprint(
+        [*reward_specs(sections.rl.reward), sections.rl.filter, *environment]
+    )
 
 
-class PluginHistory:
-    def __init__(self, path: Path, fingerprint: str) -> None:
-        """A file with another `fingerprint` describes other plug-in code, and is ignored."""
-        self._path, self._fingerprint = path, fingerprint
-        self.suspects: dict[str, Suspect] = {}
-        self.proven: set[str] = set()
-        """Functions that have succeeded at least once."""
-        self.crash_streaks: Counter[str] = Counter()
-        """By function: the prompts quarantined since its last success."""
-        self.unjudged_batches = 0
-        """For how long failures have left many samples unscored."""
+def forget(path: Path) -> None:
+    """Mark the file at `path` as that of other code. Raises OSError."""
+    if path.exists():
+        write_atomic(path, json.dumps({"fingerprint": ""}).encode())
+
+
+class Losses:
+    """Decides how many more samples may be left unscored. Its methods raise OSError.
+
+    Args:
+        path: The file that keeps the counts.
+        sections: The job's configuration.
+        batches: The number of batches in the journal. They count as scored if there is no file, as
+            in a run that was downloaded from its mirror.
+    """
+
+    def __init__(self, path: Path, sections: Sections, batches: int) -> None:
+        self._path, self._fingerprint = path, code_fingerprint(sections)
+        self._group = sections.rl.samples_per_prompt
+        self._batch = self._group * groups_per_batch(sections.rl, sections.fault_tolerance)
+        self.proven = False
+        """Whether some batch has been scored to 99 %."""
+        self._samples = self._lost = 0
+        self._unsealed: dict[str, set[int]] = {}
+        """The lost samples of each group since the last batch. Any batch is made of such groups, so
+        a limit on their sum holds for each batch."""
+        self._unsealed_count = 0
         try:
-            if (content := read_if_exists(path)) is not None:
-                self._load(content)
+            self._load(read_if_exists(path), batches)
         except (ValueError, KeyError, TypeError, AttributeError) as e:
             logger.warning("ignoring the damaged file %s: %s", path, e)
 
-    def add_crash(self, crash: Crash) -> list[Suspect]:
-        """Returns the suspects that this crash puts in quarantine."""
-        suspects = [self.suspects.setdefault(key, Suspect()) for key in crash.calls]
-        for suspect in suspects:
-            suspect.add_death(crash.dump)
-        quarantined = [suspect for suspect in suspects if suspect.error]
-        self.crash_streaks.update(suspect.function for suspect in quarantined)
-        self.save()
-        return quarantined
+    def allows(self, samples: int) -> bool:
+        """Return whether the batch and the run may lose this many more samples."""
+        unsealed = self._unsealed_count + samples
+        in_batch = unsealed <= max(BATCH_SHARE * self._batch, self._group)
+        return in_batch and self._lost + unsealed <= RUN_SHARE * self._samples + self._group
 
-    def acquit(self, key: str) -> None:
-        if self.suspects.pop(key, None) is not None:
-            self.save()
+    def add(self, group: str, samples: Iterable[int]) -> None:
+        """Count the samples at these positions of a group as lost."""
+        self._set(group, {*self._unsealed.get(group, ()), *samples})
 
-    def add_success(self, function: str) -> None:
-        if self.crash_streaks.pop(function, 0) or function not in self.proven:
-            self.proven.add(function)
-            self.save()
+    def scored(self, group: str, failed: Collection[int]) -> None:
+        """Count a finished group. A sample that was given up may have been scored after a restart,
+        so only those in `failed` stay lost."""
+        self._samples += self._group
+        if group in self._unsealed:
+            self._set(group, self._unsealed[group].intersection(failed))
 
-    def forget(self) -> None:
-        self.suspects, self.proven, self.crash_streaks = {}, set(), Counter()
-        self.unjudged_batches = 0
-        self._path.unlink(missing_ok=True)
+    def sealed(self, groups: Collection[str], later: Callable[[], Collection[str]]) -> None:
+        """Count a batch of `groups`. `later` returns the groups that may still reach a batch."""
+        lost = sum(len(self._unsealed.get(group, ())) for group in groups)
+        self.proven |= lost <= RUN_SHARE * self._batch
+        for group in self._unsealed.keys() - (later() if self._unsealed else ()):
+            count = len(self._unsealed.pop(group))
+            self._lost += count
+            self._unsealed_count -= count
+        self._save()
 
-    def save(self) -> None:
-        """Raises OSError."""
+    def _set(self, group: str, samples: set[int]) -> None:
+        self._unsealed_count += len(samples) - len(self._unsealed.get(group, ()))
+        self._unsealed[group] = samples
+        self._save()
+
+    def _save(self) -> None:
         stored = {
             "fingerprint": self._fingerprint,
-            "proven": sorted(self.proven),
-            "crash_streaks": self.crash_streaks,
-            "unjudged_batches": self.unjudged_batches,
-            "suspects": {key: asdict(suspect) for key, suspect in self.suspects.items()},
+            "proven": self.proven,
+            "samples": self._samples,
+            "lost": self._lost,
+            "unsealed": {group: sorted(samples) for group, samples in self._unsealed.items()},
         }
+        self._path.parent.mkdir(parents=True, exist_ok=True)
         write_atomic(self._path, json.dumps(stored, indent=1).encode())
 
-    def _load(self, content: bytes) -> None:
-        stored = json.loads(content)
-        if stored["fingerprint"] == self._fingerprint:
-            self.suspects = {key: Suspect(**each) for key, each in stored["suspects"].items()}
-            self.proven = set(stored["proven"])
-            self.crash_streaks = Counter(stored["crash_streaks"])
-            self.unjudged_batches = int(stored.get("unjudged_batches", 0))
+    def _load(self, content: bytes | None, batches: int) -> None:
+        stored = json.loads(content) if content is not None else {}
+        if stored.get("fingerprint", self._fingerprint) != self._fingerprint:
+            return
+        self.proven = bool(stored.get("proven", batches))
+        self._samples = int(stored.get("samples", batches * self._batch))
+        self._lost = int(stored.get("lost", 0))
+        self._unsealed = {group: set(each) for group, each in stored.get("unsealed", {}).items()}
+        self._unsealed_count = sum(map(len, self._unsealed.values()))

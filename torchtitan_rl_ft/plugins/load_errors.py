@@ -9,7 +9,7 @@ import traceback
 
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.exit_codes import names_gpu_fault, transient_if
-from torchtitan_rl_ft.plugins.connections import disconnected, http_status, wrapped
+from torchtitan_rl_ft.plugins.failures import always_waits, wrapped
 
 _HUB_CLIENTS = ("huggingface_hub.", "datasets.load")
 
@@ -42,4 +42,4 @@ def _is_hubs_outage(error: BaseException) -> bool:
 
         return is_outage(error)
     except ImportError:  # in an environment's interpreter
-        return disconnected(error) and not http_status(error)
+        return always_waits(error) and getattr(error, "response", None) is None

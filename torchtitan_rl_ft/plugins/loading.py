@@ -11,7 +11,6 @@ import inspect
 import logging
 import os
 import sys
-import traceback
 from collections.abc import Callable, Sequence
 from importlib.machinery import ModuleSpec, PathFinder
 from pathlib import Path
@@ -20,11 +19,11 @@ from typing import Any
 
 from torchtitan_rl_ft.config.derived.plugin_spec import FORMS, PluginSpec
 from torchtitan_rl_ft.config.errors import ConfigError, near_miss
-from torchtitan_rl_ft.plugins import kept_code, network, objects, settings
+from torchtitan_rl_ft.plugins import kept_code, objects, settings
+from torchtitan_rl_ft.plugins.failures import describe_error
 from torchtitan_rl_ft.plugins.load_errors import load_error
 from torchtitan_rl_ft.plugins.protocols import PluginContext
 from torchtitan_rl_ft.plugins.sources import Sources
-from torchtitan_rl_ft.plugins.stacks import wrap_exit
 
 logger = logging.getLogger(__name__)
 
@@ -66,16 +65,6 @@ def load(key: str, spec: str, context: PluginContext) -> Any:
 def function(key: str, spec: str) -> Callable[..., Any]:
     """Like `find`, with the options bound as keyword arguments. Raises ConfigError."""
     return functools.partial(find(key, spec), **PluginSpec.parse(spec).keywords)
-
-
-def describe_error(error: BaseException) -> str:
-    """The error, with the file and line that raised it."""
-    text = f"{type(error).__name__}: {error}"
-    frames = traceback.extract_tb(error.__traceback__)
-    frames = [f for f in frames if f.filename != network.__file__]  # its wrappers around sockets
-    if not frames or frames[-1].filename.startswith("<"):  # the import machinery
-        return text
-    return f"{text} ({Path(frames[-1].filename).name}:{frames[-1].lineno})"
 
 
 def fingerprint(specs: Sequence[str]) -> str:
@@ -123,7 +112,6 @@ def _search_working_folder() -> None:
 
 
 def _prepare_imports() -> None:
-    wrap_exit()
     kept_code.use()
     _search_working_folder()
 

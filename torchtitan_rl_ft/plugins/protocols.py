@@ -253,12 +253,8 @@ class Reward(Protocol):
     the instance, and at the end calls its `close()`, if it has one. Functions that were written for
     verl, TRL, slime, ms-swift or EasyR1 work too.
 
-    A reward named as `file.py:name` runs in worker processes. A `(prompt, response)` reward named
-    as `module:name` runs in the same process as the data source, unless `rl.isolate_rewards` is
-    set.
-
-    If the reward keeps raising on a response, that response gets `environment.error_reward`. If a
-    service that the reward uses has failed, the job waits and calls the reward again.
+    It runs in a worker process, one call at a time. A call that raises or times out gives no score,
+    and is tried again.
 
     Example:
         ```python

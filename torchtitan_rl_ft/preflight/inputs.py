@@ -32,12 +32,12 @@ from torchtitan_rl_ft.plugins.protocols import (
     PluginContext,
     Prompt,
     Response,
+    describe_prompt,
 )
 from torchtitan_rl_ft.preflight import preview_episode
 from torchtitan_rl_ft.preflight.rules.evaluation import require_context
-from torchtitan_rl_ft.rewards.functions import RewardFailed
 from torchtitan_rl_ft.rewards.questions import answering
-from torchtitan_rl_ft.rewards.weighted import describe_prompt
+from torchtitan_rl_ft.rewards.weighted import Judged, WeightedRewards
 from torchtitan_rl_ft.rollout import plugins
 from torchtitan_rl_ft.rollout.episode import Episode
 from torchtitan_rl_ft.rollout.input_checks import MEASURED_ROWS, Inputs, Warn
@@ -185,7 +185,7 @@ async def _episode(
     inputs: Inputs, replies: Sequence[str], warn: Warn, *, replays: bool = False
 ) -> dict[str, Any]:
     async with open_environment(
-        inputs.resolved, inputs.context, inputs.codec, warn, recovers=False
+        inputs.resolved, inputs.context, inputs.codec, warn, waits=False
     ) as environment:
         assert environment is not None
         episode = await preview_episode.play(inputs, environment, replies)
@@ -294,18 +294,12 @@ async def _reward(
     resolved, (prompt,) = inputs.resolved, inputs.prompts(1)
     others = [p for s in inputs.held_out if s.name and not episode for p in s.prompts[:1]]
     episode = episode or Episode(0, [], 0, inputs.codec)
-    failures: list[str] = []
-    async with inputs.rewards(resolved, failures.append, given) as rewards:
-        try:
-            scorer = Scorer(rewards, error_reward=resolved.sections.environment.error_reward)
-            judged = await scorer.score(prompt, [episode], [response])
-            for prompt in others:  # their columns may differ
-                await rewards.judge(prompt, [response])
-        except RewardFailed as e:
-            where = resolved.where("rl.reward")
-            raise ConfigError(f"{where} failed on {describe_prompt(prompt)}: {e}") from e
-        if failures:
-            raise ConfigError(failures)
+    async with inputs.rewards(resolved, warn, given) as rewards:
+        scorer = Scorer(rewards, error_reward=resolved.sections.environment.error_reward)
+        judged = await scorer.score(prompt, [episode], [response])
+        _require_scores(rewards, prompt, judged)
+        for prompt in others:  # their columns may differ
+            _require_scores(rewards, prompt, await rewards.judge(prompt, [response]))
         await inputs.check_reward(rewards, warn)
     return {
         "response": response.text,
@@ -316,12 +310,23 @@ async def _reward(
                 "reward": judged.scores[term.name][0].value,
                 "extras": judged.scores[term.name][0].extras,
                 "weight": term.weight,
-                "convention": term.function.convention,
+                "convention": term.convention,
             }
             for term in rewards.terms
             if term.name in judged.scores
         },
     }
+
+
+def _require_scores(rewards: WeightedRewards, prompt: Prompt, judged: Judged) -> None:
+    problems = [
+        f"reward {term.spec} failed on {describe_prompt(prompt)}: {score.error}"
+        for term in rewards.terms
+        for score in judged.scores.get(term.name, ())
+        if score.error
+    ]
+    if problems:
+        raise ConfigError(problems)
 
 
 def describe_rows(found: dict[str, Any]) -> str:

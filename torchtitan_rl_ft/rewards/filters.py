@@ -2,66 +2,88 @@
 
 from __future__ import annotations
 
-import asyncio
-import logging
+import contextlib
 from collections.abc import Sequence
+from dataclasses import replace
+from typing import Any
 
 from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.liveness import pulse
 from torchtitan_rl_ft.plugins.awaiting import is_async
-from torchtitan_rl_ft.plugins.loading import describe_error
+from torchtitan_rl_ft.plugins.controls import Control
+from torchtitan_rl_ft.plugins.failures import Failure, failure
 from torchtitan_rl_ft.plugins.protocols import GroupFilter, PluginContext, Prompt
-from torchtitan_rl_ft.rewards.functions import (
-    PluginWorkers,
-    RewardFailed,
-    Start,
-    WorkerSettings,
-    unguarded,
-)
-
-logger = logging.getLogger(__name__)
+from torchtitan_rl_ft.plugins.retries import Retries, Tries, Verdict
+from torchtitan_rl_ft.rewards.functions import PluginWorkers, WorkerSettings
+from torchtitan_rl_ft.rewards.pool import Question
 
 
-class InProcessFilter:
+class FilterFailed(Exception):
+    """The job has given up on the filter's call for a group."""
+
+
+class Filter:
+    """Calls `rl.filter` under the rule for failed calls."""
+
+    def __init__(self, spec: str) -> None:
+        self._spec = spec
+        self.control = Control(self._repeat)
+
+    async def reason_to_drop(
+        self, prompt: Prompt, rewards: Sequence[float], retries: Retries
+    ) -> str | None:
+        """Raises FilterFailed, CallsKeepFailing."""
+        tries = Tries(retries, f"rl.filter = {self._spec!r}", self.control)
+        with contextlib.closing(tries):
+            while isinstance(result := await self._call(prompt, rewards), Failure):
+                # A filter gives no reward, so no error reward can stand in for its result.
+                failed = replace(result, blameless=True)
+                if await tries.failed(failed, range(len(rewards))) is not Verdict.RETRY:
+                    raise FilterFailed(f"filter: {result.error}")
+                if tries.wants_fresh_worker:
+                    await self._replace(result.worker)
+        self.control.offer(lambda: [prompt.to_json(), list(rewards)])
+        return result
+
+    async def _repeat(self, call: list[Any]) -> bool:
+        return not isinstance(await self._call(Prompt.from_json(call[0]), call[1]), Failure)
+
+    async def _call(self, prompt: Prompt, rewards: Sequence[float]) -> str | Failure | None:
+        raise NotImplementedError
+
+    async def _replace(self, worker: int | None) -> None:
+        pass
+
+
+class InProcessFilter(Filter):
     """Runs on the event loop's thread, like the data source that it may share state with."""
 
-    def __init__(self, group_filter: GroupFilter, start: Start = unguarded) -> None:
+    def __init__(self, spec: str, group_filter: GroupFilter) -> None:
         if is_async(group_filter):
             raise ConfigError("an async rl.filter needs rl.isolate_rewards = true")
-        self._filter, self._start = group_filter, start
+        super().__init__(spec)
+        self._filter = group_filter
 
-    def call(self, prompt: Prompt, rewards: Sequence[float]) -> str | None:
-        """Raises RewardFailed."""
+    async def _call(self, prompt: Prompt, rewards: Sequence[float]) -> str | Failure | None:
         try:
-            return self._filter(prompt, rewards)
+            with pulse.waiting():  # it may block while it queries a service
+                return self._filter(prompt, rewards)
         except (Exception, SystemExit) as e:  # the user's code
-            logger.info("the filter failed", exc_info=True)
-            raise RewardFailed(f"filter: {describe_error(e)}") from e
-
-    async def reason_to_drop(self, prompt: Prompt, rewards: Sequence[float]) -> str | None:
-        """Raises RewardFailed, Quarantined."""
-
-        def launch() -> asyncio.Future[str | None]:
-            done = asyncio.get_running_loop().create_future()
-            try:
-                done.set_result(self.call(prompt, rewards))
-            except RewardFailed as e:
-                done.set_exception(e)
-            return done
-
-        return (await self._start(prompt, launch)).result()
+            return Failure.of(failure(e))
 
 
-class WorkerFilter(PluginWorkers):
+class WorkerFilter(Filter):
     """Has one worker, so that a filter with state of its own still sees every group."""
 
     def __init__(self, spec: str, context: PluginContext, timeout_s: float) -> None:
-        super().__init__("rl.filter", [spec], context, WorkerSettings(timeout_s, workers=1))
-        self._spec = spec
+        super().__init__(spec)
+        self.workers = PluginWorkers("rl.filter", [spec], context, WorkerSettings(timeout_s))
 
-    async def reason_to_drop(self, prompt: Prompt, rewards: Sequence[float]) -> str | None:
-        """Raises RewardFailed."""
+    async def _call(self, prompt: Prompt, rewards: Sequence[float]) -> str | Failure | None:
         request = {"spec": self._spec, "prompt": prompt.to_json(), "rewards": list(rewards)}
-        (answer,) = await self.ask([(self._spec, request)])
-        if "error" in answer:
-            raise RewardFailed(f"filter: {answer['error']}")
-        return answer["reason"]
+        question = Question(self._spec, request, self.workers.settings.timeout_s)
+        answers, failed = await self.workers.ask([question])
+        return failed or answers[0]["reason"]
+
+    async def _replace(self, worker: int | None) -> None:
+        await self.workers.replace(worker)

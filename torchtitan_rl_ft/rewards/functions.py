@@ -1,47 +1,37 @@
-"""Reward functions, called in worker processes or in this process."""
+"""Calls the user's rewards or filter in worker processes, once. scoring.py repeats failed calls."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 import functools
-import inspect
-import json
+import itertools
 import logging
-import os
-import sys
-from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
-from dataclasses import dataclass, field, replace
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any
 
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.exit_codes import like
 from torchtitan_rl_ft.host import open_files
 from torchtitan_rl_ft.images.packs import ImageLost
-from torchtitan_rl_ft.plugins.awaiting import is_async
-from torchtitan_rl_ft.plugins.guard import Launch
-from torchtitan_rl_ft.plugins.loading import describe_error
-from torchtitan_rl_ft.plugins.network import Contact, Trace
-from torchtitan_rl_ft.plugins.protocols import PluginContext, Prompt, Response, Reward
-from torchtitan_rl_ft.plugins.time_limit import call_limit
+from torchtitan_rl_ft.liveness import clock
+from torchtitan_rl_ft.plugins.failures import Failure
+from torchtitan_rl_ft.plugins.protocols import PluginContext, Prompt, Response
 from torchtitan_rl_ft.plugins.workers.channel import WorkerTimeout
-from torchtitan_rl_ft.plugins.workers.child import failure
 from torchtitan_rl_ft.plugins.workers.process import WorkerDied, WorkerRefused
-from torchtitan_rl_ft.rewards import call_state
-from torchtitan_rl_ft.rewards.conventions import NATIVE, native_caller
-from torchtitan_rl_ft.rewards.images import RewardImages
-from torchtitan_rl_ft.rewards.judge import Ticket, holding
-from torchtitan_rl_ft.rewards.pool import Questions, WorkerPool
+from torchtitan_rl_ft.rewards.judge import Ticket
+from torchtitan_rl_ft.rewards.pool import Question, WorkerPool
 from torchtitan_rl_ft.rewards.questions import NoJudge, with_judges
 from torchtitan_rl_ft.rewards.scores import Score
-from torchtitan_rl_ft.rewards.threads import DaemonThreads
+from torchtitan_rl_ft.rewards.spawning import spawn
 
 logger = logging.getLogger(__name__)
 
-MAX_DEFAULT_WORKERS = 8
-DEFAULT_CONCURRENCY = 256
-THREADS = min(32, (os.cpu_count() or 1) + 4)  # as in asyncio's default executor
+SLOW_S, SLOW_SHARE = 5.0, 0.25
+"""The user is told how to allow overlap once calls have queued for this long in all, and for this
+share of the time since the first one."""
 
 CROWDED = (
     "a call timed out beside many others, and finished when it was repeated. If calls slow each "
@@ -52,9 +42,9 @@ ON_GPU = (
     '"cuda" is a GPU of the job. Use the CPU, or a GPU that no engine or trainer has '
     "(docs/reference/rewards.md#reward-models)"
 )
-CHANGES_ARGUMENTS = (
-    "a function changes its arguments, and as in TRL the later ones see that. If they should not, "
-    "set rl.isolate_rewards = true"
+ONE_AT_A_TIME = (
+    "the job is waiting for these calls, which it makes one at a time. If they can safely overlap, "
+    "set rl.reward_workers, or rl.reward_concurrency for an async function"
 )
 MISLEADING_PATHS = (
     "a function uses the text of a relative image path, which does not open from the working "
@@ -62,157 +52,15 @@ MISLEADING_PATHS = (
     "start the job in the folder where the paths start (docs/reference/images.md#relative-paths)"
 )
 
-Start = Callable[[Prompt, Launch], Awaitable[asyncio.Future[Any]]]
-"""Starts an in-process call: `CallGuard.start` for one function, or `unguarded`."""
-
-
-async def unguarded(prompt: Prompt, launch: Launch) -> asyncio.Future[Any]:
-    return launch()
-
-
-class RewardFailed(Exception):
-    """An in-process reward or the filter raised, was late, or returned something invalid."""
-
-    scores: list[Score] | None = None
-    """One per response, unless the whole call failed."""
-
-
-class RewardFunction(Protocol):
-    convention: str
-    batched: bool
-
-    async def scores(self, prompt: Prompt, responses: Sequence[Response]) -> list[Score]:
-        """One score per response. Raises RewardFailed."""
-        ...
-
-    async def close(self) -> None: ...
-
-
-class InProcessReward:
-    """A `(prompt, response)` plug-in, which may share state with the data source and the filter."""
-
-    convention: str = NATIVE.name
-    batched: bool = False
-
-    def __init__(
-        self,
-        reward: Reward,
-        timeout_s: float,
-        start: Start = unguarded,
-        concurrency: int = 0,
-        images: RewardImages | None = None,
-    ) -> None:
-        """`timeout_s` limits the calls for one group together, from when they start."""
-        self._reward, self._timeout_s, self._start = reward, timeout_s, start
-        self._caller, self._images = native_caller(reward), images
-        self.is_async = is_async(reward)
-        most = concurrency or DEFAULT_CONCURRENCY
-        self._most = most if self.is_async else min(most, THREADS)
-        self._threads, self._free = DaemonThreads(), asyncio.Semaphore(self._most)
-        self._line = asyncio.Lock()
-
-    async def scores(self, prompt: Prompt, responses: Sequence[Response]) -> list[Score]:
-        run = self._on_loop if self.is_async else self._in_thread
-        traces = [Trace() for _ in responses]
-        try:
-            scores = await with_judges(functools.partial(run, prompt, responses, traces))
-        except TimeoutError:
-            # The limit is the group's, so only a call of its own shows that a response hangs.
-            contacts = (each.contact.at_timeout() for each in traces)
-            contact = max(contacts, key=lambda each: (each.failed, each.used))
-            error = f"no reward within {self._timeout_s:g} s"
-            scores = [Score.failed(error, contact, hung=len(responses) == 1)] * len(responses)
-        finally:
-            for trace in traces:
-                trace.close()
-        if self._images and self._images.lost:
-            raise ImageLost(self._images.lost)
-        if errors := [score for score in scores if score.error]:
-            failed = RewardFailed(errors[0].error)
-            failed.scores = scores
-            raise failed
-        return scores
-
-    def _call(self, prompt: Prompt, response: Response) -> Any:
-        """The user's code gets a list. A response that waits holds a compact array."""
-        if self._images:
-            prompt = self._images.fill(prompt, native=True)
-        return self._caller(prompt, replace(response, token_ids=list(response.token_ids)))
-
-    async def _on_loop(
-        self,
-        prompt: Prompt,
-        responses: Sequence[Response],
-        traces: list[Trace],
-        ticket: Ticket | None,
-    ) -> list[Score]:
-        turns = asyncio.Semaphore(self._most)
-
-        async def score(response: Response, trace: Trace) -> Score:
-            async with turns:
-                with contextlib.closing(trace), trace.running():
-                    try:
-                        found = Score.of(await self._call(prompt, response))
-                    except (Exception, SystemExit) as e:  # the user's code
-                        return _failed(e)
-            return replace(found, contact=trace.contact)
-
-        async with self._room_for(min(len(responses), self._most)):
-            with holding(ticket):
-                call = await self._start(
-                    prompt, lambda: asyncio.gather(*map(score, responses, traces))
-                )
-                async with call_limit(self._timeout_s):
-                    return await call
-
-    async def _in_thread(
-        self,
-        prompt: Prompt,
-        responses: Sequence[Response],
-        traces: list[Trace],
-        ticket: Ticket | None,
-    ) -> list[Score]:
-        def score(response: Response, trace: Trace) -> Score:
-            with contextlib.closing(trace), trace.running():
-                try:
-                    return replace(Score.of(self._call(prompt, response)), contact=trace.contact)
-                except BaseException as e:  # the user's code
-                    return _failed(e)
-
-        def score_all() -> list[Score]:
-            with holding(ticket):
-                return list(map(score, responses, traces))
-
-        async with self._free:
-            call = await self._start(prompt, lambda: self._threads.submit(score_all))
-            async with call_limit(self._timeout_s):
-                return await asyncio.shield(call)  # the thread goes on, and the guard must know
-
-    @contextlib.asynccontextmanager
-    async def _room_for(self, calls: int) -> AsyncGenerator[None]:
-        async with contextlib.AsyncExitStack() as stack:
-            async with self._line:  # or two groups could each hold half of what they need
-                for _ in range(calls):
-                    await stack.enter_async_context(self._free)
-            yield
-
-    async def close(self) -> None:
-        self._threads.close()
-        close = getattr(self._reward, "close", None)
-        if callable(close) and inspect.isawaitable(result := close()):
-            await result
-
-
-def _failed(error: BaseException) -> Score:
-    logger.info("the reward failed", exc_info=error)
-    return Score.failed(describe_error(error), Contact.of(failure(error)))
-
 
 @dataclass(frozen=True)
 class WorkerSettings:
     timeout_s: float
-    workers: int = 0
-    """0: one per core, from 2 to MAX_DEFAULT_WORKERS."""
+    """For each response of a call."""
+
+    workers: int = 1
+    concurrency: int = 0
+    """The most calls at once. 0: one in each worker."""
 
     args: dict[str, Any] = field(default_factory=dict)
     """Settings of the job under slime's names."""
@@ -220,13 +68,22 @@ class WorkerSettings:
     step: Callable[[], int] = lambda: 0
     """The last committed step."""
 
-    concurrency: int = 0
-    """0: DEFAULT_CONCURRENCY, or one call per worker if that is more."""
-
     warn: Callable[[str], None] = logger.warning
     epochs_per_step: float = 0.0
     images: Path | None = None
     """The folder with the packs, if the data has images."""
+
+    turn: asyncio.Lock | None = None
+    """Held during each call, unless the user allows overlap. The rewards that run in an
+    environment's workers hold it too."""
+
+
+@dataclass(frozen=True)
+class Failed:
+    """The first function that has failed in a try."""
+
+    spec: str
+    failure: Failure
 
 
 class PluginWorkers:
@@ -235,15 +92,9 @@ class PluginWorkers:
     def __init__(
         self, key: str, specs: Sequence[str], context: PluginContext, settings: WorkerSettings
     ) -> None:
-        self._key, self._name = key, f"{key} = {', '.join(map(repr, specs))}"
-        self.settings = settings
-        self.encode = functools.lru_cache(1)(  # once for the calls of a group
-            lambda text: context.tokenizer.encode(text, add_special_tokens=False).ids
-        )
-        self._warn_once = functools.cache(settings.warn)
-        self._greeting: dict[str, Any] = {}
-        self.arguments_change = False
-        """Whether a function has changed the arguments that it shares with the later ones."""
+        self.specs, self.settings = specs, settings
+        self.name = f"{key} = {', '.join(map(repr, specs))}"
+        self._warn_once = functools.cache(lambda text: settings.warn(f"{self.name}: {text}"))
         setup = {
             "key": key,
             "specs": specs,
@@ -252,167 +103,156 @@ class PluginWorkers:
             "args": settings.args,
             "images": settings.images and str(settings.images),
         }
-        cores = len(os.sched_getaffinity(0))
-        self._size = settings.workers or max(2, min(MAX_DEFAULT_WORKERS, cores))
-        self.pool = WorkerPool(
-            [sys.executable, "-P", "-m", "torchtitan_rl_ft.rewards.worker", json.dumps(setup)],
-            size=self._size,
-            timeout_s=settings.timeout_s,
-            concurrency=settings.concurrency or max(DEFAULT_CONCURRENCY, settings.workers),
-            on_crowded=lambda: self._warn_once(f"{self._name}: {CROWDED}"),
+        self._pool = WorkerPool(
+            functools.partial(spawn, setup),
+            size=settings.workers,
+            concurrency=settings.concurrency,
+            on_crowded=lambda: self._warn_once(CROWDED),
         )
         open_files.raise_limit()  # workers inherit it, and each call may hold connections
 
     async def greeting(self) -> dict[str, Any]:
-        """Import the functions in a first worker. Raises ConfigError."""
+        """Import the functions in a first worker, and describe each. Raises ConfigError."""
         try:
-            self._greeting = self._greeting or await self.pool.start()
-            return self._greeting
+            return await self._pool.start()
         except WorkerRefused as e:
             raise ConfigError(like(e, str(e))) from e
         except WorkerDied as e:
-            raise ConfigError(like(e, f"{self._name} cannot be imported: {e}")) from e
+            raise ConfigError(like(e, f"{self.name} cannot be imported: {e}")) from e
 
-    def protect(self, spec: str, variable: str) -> None:
-        """Keep the calls of `spec` from overwriting each other's `variable` (call_state.py).
+    async def ask(self, questions: Sequence[Question]) -> tuple[list[Any], Failure | None]:
+        """Return one worker's answers up to the first failed call, and that call's failure.
 
-        A concurrency that the user has set still applies, with a warning if calls overlap then.
+        Raises:
+            ImageLost: A function cannot get its images.
         """
-        concurrency = self.settings.concurrency
-        if not concurrency:
-            self.pool.stop_overlapping()
-        if not concurrency or concurrency > self._size:
-            self._warn_once(call_state.warning(spec, variable, overlaps=bool(concurrency)))
-
-    async def ask(self, questions: Questions) -> list[dict[str, Any]]:
-        """One worker's answers, with "error" if a call failed. None follow a crash or a timeout.
-        Raises ImageLost."""
         answers: list[dict[str, Any]] = []
+        failure = None
         try:
-            await self._ask_again_after_death(questions, answers)
-        except WorkerTimeout as e:
-            error = f"timed out after {self.settings.timeout_s:g} s (rl.reward_timeout_s)"
-            answers.append({"error": error, "hung": True, "contact": vars(e.contact)})
-        except WorkerRefused as e:  # no response can make an import fail
-            answers.append({"error": str(e), "disconnected": True})
+            await self._pool.ask_in_order(questions, answers)
+        except WorkerTimeout:
+            limit_s = questions[len(answers)].timeout_s
+            failure = Failure(
+                f"timed out after {limit_s:g} s (rl.reward_timeout_s)", timed_out=True
+            )
+        except WorkerRefused as e:
+            failure = e.failure
         except WorkerDied as e:
-            answers.append({"error": str(e), "crashed": True, "contact": vars(e.contact)})
-        for (spec, _), answer in zip(questions, answers, strict=False):
+            failure = Failure(str(e))
+        for answer in answers:
             if answer.get("lost"):
                 raise ImageLost(answer["lost"])
-            if "traceback" in answer:
-                logger.info("%s = %r:\n%s", self._key, spec, answer["traceback"])
             if answer.get("on_gpu"):
-                self._warn_once(f"{self._name}: {ON_GPU}")
+                self._warn_once(ON_GPU)
             if answer.get("misleading_paths"):
-                self._warn_once(f"{self._name}: {MISLEADING_PATHS}")
-            if answer.get("arguments_changed"):
-                self.arguments_change = True
-                self._warn_once(f"{self._name}: {CHANGES_ARGUMENTS}")
-        return answers
+                self._warn_once(MISLEADING_PATHS)
+        for n, answer in enumerate(answers):
+            if "error" in answer:
+                return answers[: n + 1], Failure.of(answer, answer["pid"])
+        return answers, failure
 
-    async def _ask_again_after_death(self, questions: Questions, answers: list[Any]) -> None:
-        """The worker may have been killed from outside, so each call gets a second one."""
-        died_at: set[int] = set()
-        while True:
-            try:
-                return await self.pool.ask_in_order(questions, answers)
-            except WorkerDied:
-                if len(answers) in died_at:
-                    raise
-                died_at.add(len(answers))
+    async def replace(self, pid: int | None) -> None:
+        """Have a fresh worker take the place of `pid`."""
+        await self._pool.replace(pid)
 
     async def close(self) -> None:
-        await self.pool.close()
+        await self._pool.close()
 
 
-class WorkerReward:
-    """A reward in worker processes. A call that hangs, exits or raises fails only its own
-    responses."""
+class RewardWorkers(PluginWorkers):
+    """Calls some rewards in their listed order, in one worker."""
 
-    def __init__(self, spec: str, workers: PluginWorkers) -> None:
-        self.spec, self.workers = spec, workers
-        self.convention, self.batched, self.is_async = NATIVE.name, False, False
-        self._linked_set = 0
+    def __init__(
+        self, specs: Sequence[str], context: PluginContext, settings: WorkerSettings
+    ) -> None:
+        super().__init__("rl.reward", specs, context, settings)
+        self.conventions: dict[str, str] = {}
+        self.batched: set[str] = set()
+        """The specs of the functions that take a whole prompt group."""
+        self._encode = functools.lru_cache(16)(  # once for the calls of a group
+            lambda text: context.tokenizer.encode(text, add_special_tokens=False).ids
+        )
+        self._first_call_s: float | None = None
+        self._queue, self._queued_s = 0, 0.0
 
     async def start(self) -> None:
-        """Import the function and learn its convention. Raises ConfigError."""
-        found = (await self.workers.greeting())[self.spec]
-        self.convention, self.batched, self.is_async, self._linked_set, variable = found
-        if variable:
-            self.workers.protect(self.spec, variable)
+        """Import the functions and learn their conventions. Raises ConfigError."""
+        for spec, (convention, batched) in (await self.greeting()).items():
+            self.conventions[spec] = convention
+            if batched:
+                self.batched.add(spec)
 
-    def is_linked(self, other: WorkerReward) -> bool:
-        """Whether one of two functions with the same workers may use what the other has left."""
-        return self._linked_set == other._linked_set or self.workers.arguments_change
+    async def call(
+        self, prompt: Prompt, responses: Sequence[Response], positions: Sequence[int]
+    ) -> dict[str, list[Score]] | Failed:
+        """Score `responses`, which have these positions in their group, with each function."""
+        self._queue += 1
+        try:
+            async with self.settings.turn or contextlib.nullcontext():
+                began_s = clock.now()
+                result = await self._call(prompt, responses, positions)
+        finally:
+            self._queue -= 1
+        if self.settings.turn and not isinstance(result, Failed):
+            self._note_queue(began_s)
+        return result
 
-    def parts(self, positions: Sequence[int]) -> list[Sequence[int]]:
-        """The responses of each call."""
-        return [positions] if self.batched else [[i] for i in positions]
+    def _note_queue(self, began_s: float) -> None:
+        """Count the time of a call that has kept others waiting."""
+        if self._first_call_s is None:  # the first call may load a model
+            self._first_call_s = clock.now()
+        elif self._queue:
+            self._queued_s += clock.now() - began_s
+        if self._queued_s >= max(SLOW_S, SLOW_SHARE * (clock.now() - self._first_call_s)):
+            self._warn_once(ONE_AT_A_TIME)
 
-    async def scores(self, prompt: Prompt, responses: Sequence[Response]) -> list[Score]:
-        parts = self.parts(range(len(responses)))
-        rounds = await asyncio.gather(*(call_in_order([self], prompt, responses, p) for p in parts))
-        return [score for found in rounds for score in found[self]]
+    async def _call(
+        self, prompt: Prompt, responses: Sequence[Response], positions: Sequence[int]
+    ) -> dict[str, list[Score]] | Failed:
+        requests = self._requests(prompt, responses, positions)
+        answers: list[dict[str, Any]] = []
+        failure: Failure | None = None
 
-    async def close(self) -> None:
-        await self.workers.close()
+        async def attempt(ticket: Ticket | None) -> None:
+            nonlocal answers, failure
+            held, limit_s = {"ticket": ticket and vars(ticket)}, self.settings.timeout_s
+            questions = [
+                Question(each["spec"], each | held, limit_s * len(each["responses"]))
+                for each in requests
+            ]
+            answers, failure = await self.ask(questions)
 
-
-Round = dict[WorkerReward, list[Score]]
-
-
-async def call_in_order(
-    functions: Sequence[WorkerReward],
-    prompt: Prompt,
-    responses: Sequence[Response],
-    positions: Sequence[int],
-    *,
-    is_retry: bool = False,
-) -> Round:
-    """Score the responses at `positions` in one worker, as far as it gets."""
-    workers = functions[0].workers
-    calls = [(function, part) for function in functions for part in function.parts(positions)]
-    shared = {
-        "prompt": prompt.to_json(),
-        "prompt_ids": workers.encode(prompt.text),
-        "step": workers.settings.step(),
-        "is_retry": is_retry,
-        "epochs_per_step": workers.settings.epochs_per_step,
-    }
-    requests: list[dict[str, Any]] = [
-        shared | {"spec": f.spec, "sample": p[0], "responses": [vars(responses[i]) for i in p]}
-        for f, p in calls
-    ]
-    requests[0]["lists"] = {}  # the worker passes it on to the following calls
-    answers: list[dict[str, Any]] = []
-
-    async def attempt(ticket: Ticket | None) -> None:
-        held = {"ticket": ticket and vars(ticket)}
-        answers[:] = await workers.ask([(each["spec"], each | held) for each in requests])
-
-    has_judge, lacks_reply = True, False
-    try:
-        await with_judges(attempt)
-    except NoJudge:  # as in `preview`, which still shows the other functions
-        if not any(answer.get("asked") for answer in answers):
-            raise
-        has_judge = False
-    found: Round = {}
-    for (function, part), answer in zip(calls, answers, strict=False):
-        if (answer.get("asked") and not has_judge) or (lacks_reply and "error" in answer):
-            scores = [Score()] * len(part)
-            lacks_reply |= not function.is_async
+        found: dict[str, list[Score]] = {spec: [] for spec in self.specs}
+        unusable: dict[str, Any] = {"scores": []}
+        try:
+            await with_judges(attempt)
+        except NoJudge:
+            # `preview` and `check` start no engines, so a function that asks a judge has no score.
+            answers = [unusable if a.get("asked") or "error" in a else a for a in answers]
         else:
-            scores = _scores_in(answer, len(part))
-        found.setdefault(function, []).extend(scores)
-    return found
+            if failure:
+                failed = sum("error" not in answer for answer in answers)
+                return Failed(requests[failed]["spec"], failure)
+        for request, answer in itertools.zip_longest(requests, answers, fillvalue=unusable):
+            scores = [Score(**score) for score in answer["scores"]]
+            found[request["spec"]] += scores or [Score()] * len(request["responses"])
+        return found
 
-
-def _scores_in(answer: dict[str, Any], count: int) -> list[Score]:
-    contact = Contact.of(answer)
-    if "error" not in answer:
-        return [Score(**score, contact=contact) for score in answer["scores"]]
-    if answer.get("crashed") and not (contact.failed or contact.denied):
-        return [Score(error=answer["error"], cause="response")] * count
-    return [Score.failed(answer["error"], contact, hung="hung" in answer)] * count
+    def _requests(
+        self, prompt: Prompt, responses: Sequence[Response], positions: Sequence[int]
+    ) -> list[dict[str, Any]]:
+        shared = {
+            "prompt": prompt.to_json(),
+            "prompt_ids": self._encode(prompt.text),
+            "step": self.settings.step(),
+            "epochs_per_step": self.settings.epochs_per_step,
+        }
+        whole = [(positions[0], list(map(vars, responses)))]
+        singly = [(i, [vars(each)]) for i, each in zip(positions, responses, strict=True)]
+        requests: list[dict[str, Any]] = [
+            shared | {"spec": spec, "sample": first, "responses": part}
+            for spec in self.specs
+            for first, part in (whole if spec in self.batched else singly)
+        ]
+        requests[0]["lists"] = {}  # the worker passes it on to the following calls
+        return requests

@@ -3,26 +3,21 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import math
-import os
-import socket
 import time
 from collections import defaultdict
-from collections.abc import Callable, Hashable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Hashable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from torchtitan_rl_ft.exit_codes import Transient, transient_if
-from torchtitan_rl_ft.host.process import bound_to_parent
-from torchtitan_rl_ft.plugins.workers.channel import Channel, WorkerTimeout
+from torchtitan_rl_ft.exit_codes import Transient
+from torchtitan_rl_ft.plugins.workers.channel import WorkerTimeout
 from torchtitan_rl_ft.plugins.workers.process import (
     CallCancelled,
     StackLog,
     Worker,
     WorkerDied,
     WorkerRefused,
-    died,
     kill,
 )
 
@@ -32,8 +27,12 @@ FEW_CALLS = 8
 HARMLESS_STALL = 0.1
 """The share of its time limit for which others may block a call without excusing its failure."""
 
-Questions = Sequence[tuple[Hashable, Mapping[str, Any]]]
-"""Each with the function that it calls."""
+
+@dataclass(frozen=True)
+class Question:
+    function: Hashable
+    request: Mapping[str, Any]
+    timeout_s: float
 
 
 @dataclass(eq=False)
@@ -45,12 +44,11 @@ class _Call:
 
 
 class WorkerPool:
-    """At most `size` processes of `command`, started when first needed.
+    """At most `size` processes, which `spawn` starts when first needed.
 
     A worker prints a greeting (an object; with "error" if it cannot work), then answers each line
     on its stdin with one on its stdout, and exits when its stdin closes. A late worker is killed
-    with its subprocesses and replaced: a user's code cannot be trusted to interrupt itself. So is
-    one whose answer says that it is "stale", after its other calls.
+    with its subprocesses and replaced: a user's code cannot be trusted to interrupt itself.
 
     `concurrency` limits the calls of all workers together. If it exceeds `size`, the workers must
     use `plugins/workers/overlap.py`. A call that may have failed because of others in its worker is
@@ -59,16 +57,15 @@ class WorkerPool:
 
     def __init__(
         self,
-        command: Sequence[str],
+        spawn: Callable[[StackLog], Awaitable[Worker]],
         *,
         size: int,
-        timeout_s: float,
         start_timeout_s: float = 300.0,
         concurrency: int = 0,
         on_crowded: Callable[[], None] = lambda: None,
     ) -> None:
-        self._command, self._size, self._on_crowded = tuple(command), size, on_crowded
-        self._timeout_s, self._start_timeout_s = timeout_s, start_timeout_s
+        self._spawn, self._size, self._on_crowded = spawn, size, on_crowded
+        self._start_timeout_s = start_timeout_s
         self._free = asyncio.Semaphore(concurrency or size)
         self._turns = defaultdict[Hashable, asyncio.Semaphore](
             lambda: asyncio.Semaphore(concurrency or size)
@@ -87,25 +84,24 @@ class WorkerPool:
         self._offer(worker)
         return greeting
 
-    def stop_overlapping(self) -> None:
-        """Give each worker one call at a time from now on."""
-        self._slots = 1
+    async def replace(self, pid: int | None) -> None:
+        """Give the worker `pid` no more calls, and end it after those that it has."""
+        for worker in [each for each in self._calls if each.id.pid == pid]:
+            if worker not in self._leaving:
+                self._leaving.add(worker)
+                if not self._calls[worker]:
+                    await self._remove(worker)
 
-    async def ask(self, question: Mapping[str, Any]) -> Any:
-        """Raises WorkerTimeout, WorkerDied, OSError."""
-        answers: list[Any] = []
-        await self.ask_in_order([(None, question)], answers)
-        return answers[0]
-
-    async def ask_in_order(self, questions: Questions, answers: list[Any]) -> None:
-        """Fill `answers` from one worker, which takes no other question in between. Each has its
-        own time limit, and starts when the one before it ends or waits. Raises as `ask` does, for
-        the first question that has no answer."""
-        call, harmless_s, late = _Call(self._slots), HARMLESS_STALL * self._timeout_s, False
+    async def ask_in_order(self, questions: Sequence[Question], answers: list[Any]) -> None:
+        """Fill `answers` from one worker. Each question starts when the one before it has ended
+        without "error", or waits if calls may overlap. An answer gets the worker's "pid".
+        Raises WorkerTimeout, WorkerDied or OSError for the first question without one."""
+        call, late = _Call(self._slots), False
+        harmless_s = HARMLESS_STALL * min(each.timeout_s for each in questions)
         async with self._free:
             while True:
                 try:
-                    await self._exchange(call, questions, answers)
+                    await self._exchange(call, questions, answers, harmless_s)
                 except (WorkerTimeout, WorkerDied) as e:
                     late = isinstance(e, WorkerTimeout)
                     unhindered = isinstance(e, CallCancelled) and e.stalled_s < harmless_s
@@ -126,7 +122,9 @@ class WorkerPool:
         self._changed.set()
         await asyncio.gather(*(worker.stop() for worker in self._calls))
 
-    async def _exchange(self, call: _Call, questions: Questions, answers: list[Any]) -> None:
+    async def _exchange(
+        self, call: _Call, questions: Sequence[Question], answers: list[Any], harmless_s: float
+    ) -> None:
         """Ask a worker. It leaves if the call gets no answer, or the caller stops waiting."""
         answers.clear()
         worker, offered = await self._take(call), False
@@ -137,35 +135,34 @@ class WorkerPool:
         tasks: list[asyncio.Task[Any]] = []
         overlaps, blocked_s = call.most > 1, 0.0
 
-        async def ask(function: Hashable, question: Any, free: asyncio.Event) -> Any:
+        async def ask(question: Question, free: asyncio.Event) -> Any:
+            request, timeout_s = question.request, question.timeout_s
             try:
-                async with self._turns[function]:
+                async with self._turns[question.function]:
                     if overlaps:
-                        return await worker.ask_overlapping(question, self._timeout_s, free.set)
-                    return await worker.ask(question, self._timeout_s)
+                        return await worker.ask_overlapping(request, timeout_s, free.set)
+                    return await worker.ask(request, timeout_s)
             finally:
                 free.set()
 
         try:
-            for function, question in questions:
+            for question in questions:
                 call.shared |= not all(task.done() for task in tasks)
                 free, began_s = asyncio.Event(), time.monotonic()
-                tasks.append(asyncio.create_task(ask(function, question, free)))
+                tasks.append(asyncio.create_task(ask(question, free)))
                 await free.wait()
                 if tasks[-1].done():
                     blocked_s += time.monotonic() - began_s
-                    if tasks[-1].exception():
+                    if tasks[-1].exception() or "error" in tasks[-1].result():
                         break
             if not all(task.done() for task in tasks):
                 if blocked_s:  # the plain functions of each further call block this one as long
-                    harmless = math.ceil(HARMLESS_STALL * self._timeout_s / blocked_s)
+                    harmless = math.ceil(harmless_s / blocked_s)
                     call.most = min(call.most, harmless)
                 offered = True
                 self._offer(worker)
             for task in tasks:
-                answers.append(await task)
-                if isinstance(answers[-1], dict) and answers[-1].get("stale"):
-                    self._leaving.add(worker)
+                answers.append(await task | {"pid": worker.id.pid})
         except BaseException:
             self._leaving.add(worker)
             raise
@@ -194,8 +191,8 @@ class WorkerPool:
                 await self._changed.wait()
         try:
             return (await self._start())[0]
-        except WorkerDied as e:  # it has not seen the question
-            raise WorkerRefused(str(e)) from e
+        except (WorkerDied, OSError) as e:  # it has not seen the question
+            raise WorkerRefused({"error": str(e), "blameless": True}) from e
 
     def _has_room(self, worker: Worker, call: _Call) -> bool:
         calls = self._calls[worker]
@@ -209,7 +206,7 @@ class WorkerPool:
     async def _remove(self, worker: Worker) -> None:
         self._idle = [other for other in self._idle if other is not worker]
         try:
-            await kill([worker])
+            await (worker.stop() if worker.ready and worker.usable else kill([worker]))
         finally:
             self._calls.pop(worker, None)
             self._leaving.discard(worker)
@@ -220,7 +217,7 @@ class WorkerPool:
             raise WorkerDied("its pool is closed")
         self._spawning += 1
         try:
-            worker = await self._spawn()
+            worker = await self._spawn(self._stacks)
             self._calls[worker] = []
         finally:
             self._spawning -= 1
@@ -228,7 +225,7 @@ class WorkerPool:
         try:
             greeting = await worker.ask(None, self._start_timeout_s)
             if "error" in greeting:
-                raise WorkerRefused(transient_if(greeting.get("transient"), greeting["error"]))
+                raise WorkerRefused(greeting)
         except BaseException as e:
             await self._remove(worker)
             if isinstance(e, WorkerTimeout):
@@ -236,21 +233,3 @@ class WorkerPool:
                 raise WorkerDied(Transient(late)) from e
             raise
         return worker, greeting
-
-    async def _spawn(self) -> Worker:
-        ours, theirs = socket.socketpair()
-        with ours, theirs, contextlib.ExitStack() as stack:
-            channel = stack.enter_context(contextlib.closing(await Channel.open(ours)))
-            child = await asyncio.create_subprocess_exec(
-                *bound_to_parent(self._command),
-                stdin=theirs.fileno(),
-                stdout=theirs.fileno(),
-                env={**os.environ, "OMP_NUM_THREADS": "1"},
-                start_new_session=True,
-            )
-            try:
-                worker = Worker(channel, child.pid, self._stacks, child)
-            except ProcessLookupError as e:
-                raise died(await child.wait()) from e
-            stack.pop_all()
-        return worker

@@ -128,12 +128,6 @@ async def answering(answer: Answer) -> AsyncGenerator[None]:
             task.cancel()
 
 
-def judge_is_awaited() -> bool:
-    """Whether any call is waiting for a reply."""
-    server = _server.get()
-    return server is not None and any(call.waits for call in server.calls.values())
-
-
 async def with_judges(attempt: Callable[[Ticket | None], Awaitable[T]]) -> T:
     """Make one call of the user's code, which may ask questions while it holds the ticket.
 

@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import math
+import sys
 from collections import defaultdict
 from collections.abc import Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Literal
+from typing import Any
 
-from torchtitan_rl_ft.plugins.network import Contact
+LARGEST = 3e38
+"""The journal stores rewards as float32, which ends just above this."""
+
+LINEAR_UP_TO = 1e37
 
 RewardLog = dict[str, list[float]]
 """Metric name -> its values for the responses of one prompt group."""
@@ -25,17 +29,8 @@ class Score:
     """Other numbers that the function reported."""
 
     error: str | None = None
-    cause: Literal["", "service", "timeout", "response"] = ""
-    """Of the error, if it is known: a service, the time limit, or this response."""
-
-    contact: Contact = field(default_factory=Contact, compare=False, repr=False)
-    """What the call has met on the network."""
-
-    @classmethod
-    def failed(cls, error: str, contact: Contact, *, hung: bool = False) -> Score:
-        if contact.failed or contact.denied:
-            return cls(error=error, cause="service", contact=contact)
-        return cls(error=error, cause="timeout" if hung else "", contact=contact)
+    penalty: float | str | None = None
+    """After an error: the reward that the user has set for it, a number or "lowest"."""
 
     @classmethod
     def of(cls, result: Any) -> Score:
@@ -56,7 +51,16 @@ def weighted_sum(scores: Sequence[Score], weights: Sequence[float]) -> float:
     """The reward of one response. As in TRL, a function that returns None is left out. NaN
     (unscored) if all do, or if one failed: a partial sum would look like a worse response."""
     terms = [w * s.value for s, w in zip(scores, weights, strict=True) if s.value is not None]
-    return sum(terms) if terms and not any(s.error for s in scores) else math.nan
+    return storable(sum(terms)) if terms and not any(s.error for s in scores) else math.nan
+
+
+def storable(reward: float) -> float:
+    """Bring a huge reward into the range of float32. Those above LINEAR_UP_TO are spaced by their
+    logarithm, so that they keep their order."""
+    if not abs(reward) > LINEAR_UP_TO:
+        return reward
+    share = math.log(abs(reward) / LINEAR_UP_TO) / math.log(sys.float_info.max / LINEAR_UP_TO)
+    return math.copysign(LINEAR_UP_TO + min(share, 1.0) * (LARGEST - LINEAR_UP_TO), reward)
 
 
 def reward_log(scores: Mapping[str, Sequence[Score]]) -> RewardLog:

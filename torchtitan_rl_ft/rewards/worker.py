@@ -1,14 +1,10 @@
 """A worker process that runs the user's reward functions, or the filter of prompt groups.
 
-`PluginWorkers` in `functions.py` starts a pool of these processes for each set of rewards that
-share code. A worker imports its functions and sends a greeting that describes them. It then answers
-JSON requests, calling the user's code in its main thread. A crash or a hang there costs only this
-process, and not the rollout role.
+`PluginWorkers` in `functions.py` starts these processes. A worker imports its functions and sends a
+greeting that describes them. It then answers JSON requests, calling the user's code in its main
+thread. A crash or a hang there costs only this process, and not the rollout role.
 
 An environment's worker imports `RewardWorker` too, for the rewards that need an episode's instance.
-
-Calls of an `async` reward overlap, so 256 calls that each wait 3 s took 3.5 s in all
-(`python -m benchmarks.waiting_rewards`).
 """
 
 from __future__ import annotations
@@ -20,9 +16,7 @@ import inspect
 import json
 import os
 import sys
-from collections import deque
 from collections.abc import Awaitable
-from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -30,15 +24,13 @@ from torchtitan_rl_ft.config.derived.plugin_spec import PluginSpec
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.exit_codes import is_transient
 from torchtitan_rl_ft.host import hangup
-from torchtitan_rl_ft.plugins import loading, network
-from torchtitan_rl_ft.plugins.awaiting import awaited, event_loop, is_async
-from torchtitan_rl_ft.plugins.network import Contact, Trace
+from torchtitan_rl_ft.plugins import loading
+from torchtitan_rl_ft.plugins.awaiting import awaited, event_loop
+from torchtitan_rl_ft.plugins.failures import always_waits, failure
 from torchtitan_rl_ft.plugins.protocols import PluginContext, Prompt, Response
 from torchtitan_rl_ft.plugins.stacks import log_stack_on_signals, logging_stack_on_exit
-from torchtitan_rl_ft.plugins.workers.child import failure
 from torchtitan_rl_ft.plugins.workers.overlap import OverlappingCalls
 from torchtitan_rl_ft.rewards import swift
-from torchtitan_rl_ft.rewards.call_state import variable_at_risk
 from torchtitan_rl_ft.rewards.conventions import (
     NATIVE,
     SIGNATURES,
@@ -50,7 +42,6 @@ from torchtitan_rl_ft.rewards.conventions import (
 )
 from torchtitan_rl_ft.rewards.judge import Ticket, holding
 from torchtitan_rl_ft.rewards.scores import Score
-from torchtitan_rl_ft.rewards.shared_state import linked_sets
 
 if TYPE_CHECKING:
     from torchtitan_rl_ft.rewards.images import RewardImages
@@ -58,14 +49,6 @@ if TYPE_CHECKING:
 _images: RewardImages | None = None
 """Puts the images into the prompts that rewards get. `serve` sets it. It stays None in an
 environment's worker, whose rewards get the rows unchanged."""
-
-_called: set[object] = set()
-"""The functions that this process has called before, as their `RewardWorker` or `FilterWorker`.
-`_answer` checks a function's first call for modified arguments."""
-
-_service_errors: deque[str] = deque(maxlen=1000)
-"""The recent error messages of calls that a service has failed. `_staleness` uses them to notice an
-error that the user's code repeats without contacting the service."""
 
 
 class RewardWorker:
@@ -98,8 +81,7 @@ class RewardWorker:
             # The constructor has received the spec's options, so the calls get none.
             self._options = {}
         self.convention = _convention_of(self.function, spec, for_swift)
-        self._last_call: RewardCall | None = None
-        self.greeting = [self.convention.name, self.convention.batched, is_async(self.function)]
+        self.greeting = [self.convention.name, self.convention.batched]
 
     def answer(self, request: dict[str, Any]) -> dict[str, Any]:
         """Score the responses in `request`, and wait for the result even if it is `async`."""
@@ -117,7 +99,7 @@ class RewardWorker:
         if _images:
             request["prompt"] = _images.fill(request["prompt"], native=self.convention is NATIVE)
         request["responses"] = [Response(**response) for response in request["responses"]]
-        call = self._last_call = RewardCall(**request, args=self._args, options=self._options)
+        call = RewardCall(**request, args=self._args, options=self._options)
         result = self.convention.call(self.function, call)
 
         async def later() -> dict[str, Any]:
@@ -130,26 +112,6 @@ class RewardWorker:
         results = result if self.convention.batched else [result]
         scores = map(Score.of, results)
         return {"scores": [{"value": each.value, "extras": each.extras} for each in scores]}
-
-    def arguments_changed(self) -> bool:
-        """Return whether a function has modified the argument lists of this reward's last call.
-
-        As in TRL, the functions of one worker get the same list objects, so a later function sees
-        such a change. The job then warns the user, and repeats those functions together in a retry.
-        """
-        call = self._last_call
-        if call is None or not call.lists:
-            return False
-        # Calling a dummy function builds unmodified lists in `fresh.lists`. That is done for both
-        # forms in which TRL passes prompts: as text and as chat messages.
-        fresh = replace(call, lists={}, options={})
-        as_chat = replace(call.prompt, raw=[{"role": "user", "content": call.prompt.question}])
-        for each in (fresh, replace(fresh, prompt=as_chat)):
-            TRL.call(lambda **_: [None] * len(call.responses), each)
-        try:
-            return any(not _same(lists, fresh.lists[chat]) for chat, lists in call.lists.items())
-        except Exception:  # A function has added a value that cannot be compared.
-            return True
 
     def close(self) -> None:
         """Call the reward's own `close()`, if it has one."""
@@ -199,19 +161,6 @@ def _convention_of(function: Any, spec: str, for_swift: bool) -> Convention:
     )
 
 
-def _same(a: Any, b: Any) -> bool:
-    """Return whether two values have equal types and contents. Arrays work, and NaN equals NaN."""
-    if type(a) is not type(b):
-        return False
-    if type(a) in (list, tuple):
-        return len(a) == len(b) and all(map(_same, a, b))
-    if type(a) is dict:
-        return a.keys() == b.keys() and all(_same(a[key], b[key]) for key in a)
-    if getattr(a, "ndim", 0):
-        return a.shape == b.shape and (bool((a == b).all()) or _same(a.tolist(), b.tolist()))
-    return bool(a == b or (a != a and b != b))
-
-
 def _takes_keywords(function: Any) -> bool:
     """Return whether the function has a `**kwargs` parameter."""
     try:
@@ -244,74 +193,37 @@ def _answer(
     ticket_fields = request.pop("ticket", None)
     ticket = Ticket(**ticket_fields) if ticket_fields else None
     worker = workers[request.pop("spec")]
-    trace = calls.channel.trace(call_id)
-    # Looking for modified arguments takes time, and matters only when calls are repeated. So it is
-    # done only for a function's first call, for a retry, and after a failure.
-    check_arguments = request.pop("is_retry", False) or worker not in _called
-    _called.add(worker)
-    with trace.running():
-        try:
-            with holding(ticket):
-                answer = worker.start(request)
-        except Exception as e:  # The user's code may raise anything.
-            answer = failure(e)
-            check_arguments = True
-    found = {}
-    if check_arguments and len(workers) > 1 and isinstance(worker, RewardWorker):
-        found["arguments_changed"] = worker.arguments_changed()
+    try:
+        with holding(ticket):
+            answer = worker.start(request)
+    except (Exception, SystemExit) as e:  # The user's code may raise anything.
+        answer = failure(e)
     if not inspect.isawaitable(answer):
-        trace.close()
-        return answer | found | _observations(ticket, trace) | _staleness(answer)
-    call = _finish(answer, ticket, trace, found)
+        return answer | _observations(ticket)
+    call = _finish(answer, ticket)
     return awaited(call) if call_id is None else calls.start(call_id, call)
 
 
-async def _finish(
-    pending: Awaitable[dict[str, Any]], ticket: Ticket | None, trace: Trace, found: dict[str, Any]
-) -> dict[str, Any]:
+async def _finish(pending: Awaitable[dict[str, Any]], ticket: Ticket | None) -> dict[str, Any]:
     """Wait for an `async` reward, and complete its answer as `_answer` does for other rewards."""
-    with contextlib.closing(trace), trace.running():
-        try:
-            with holding(ticket):
-                answer = await pending
-        except (Exception, SystemExit, asyncio.CancelledError) as e:
-            # Even `sys.exit()` fails only this call, because other calls share the event loop.
-            answer = failure(e)
-    return answer | found | _observations(ticket, trace) | _staleness(answer)
+    try:
+        with holding(ticket):
+            answer = await pending
+    except (Exception, SystemExit, asyncio.CancelledError) as e:
+        # Even `sys.exit()` fails only this call, because other calls may share the event loop.
+        answer = failure(e)
+    return answer | _observations(ticket)
 
 
-def _staleness(answer: dict[str, Any]) -> dict[str, bool]:
-    """Ask the pool to replace this worker if it repeats a service's error without contacting it.
-
-    The user's code may have cached the error's body, or its client may hold a broken connection.
-    Retries in this process would then keep failing after the service has recovered.
-
-    Returns:
-        The field `"stale"` for the answer of a failed call that used no service, or else no field.
-    """
-    if "error" not in answer:
-        return {}
-    contact = Contact.of(answer)
-    if contact.services:
-        if contact.failed or contact.denied:
-            _service_errors.append(answer["error"])
-        return {}
-    repeats_error = answer["error"] in _service_errors
-    still_disconnected = contact.failed and bool(_service_errors)
-    return {"stale": repeats_error or still_disconnected}
-
-
-def _observations(ticket: Ticket | None, trace: Trace) -> dict[str, Any]:
+def _observations(ticket: Ticket | None) -> dict[str, Any]:
     """Return the fields that every answer has besides its result, for the pool to act on.
 
-    They say what the call has met on the network, and whether it has asked a judge. They also say
-    whether this process holds GPU memory, has failed to read an image, or has used the text of an
-    image's relative path.
+    They say whether the call has asked a judge. They also say whether this process holds GPU
+    memory, has failed to read an image, or has used the text of an image's relative path.
     """
     # Importing torch takes seconds, so CUDA is checked only if the user's code has imported it.
     is_initialized = getattr(sys.modules.get("torch.cuda"), "is_initialized", lambda: False)
     return {
-        "contact": vars(trace.contact),
         "asked": bool(ticket and ticket.asked),
         "on_gpu": is_initialized(),
         "lost": _images.lost if _images else None,
@@ -345,19 +257,14 @@ def serve(
     calls = OverlappingCalls(os.dup(0), os.dup(1))
     os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
     os.dup2(2, 1)
-    network.install(is_worker=True)
     load = FilterWorker if key == "rl.filter" else functools.partial(RewardWorker, args=args)
     try:
         workers = {spec: load(spec, **plugin) for spec in specs}
     except ConfigError as e:
-        calls.channel.send({"error": str(e), "transient": is_transient(e)})
+        outlook = {"transient": is_transient(e), "blameless": always_waits(e)}
+        calls.channel.send({"error": str(e)} | outlook)
         return
-    linked = linked_sets({spec: worker.function for spec, worker in workers.items()})
-    functions = [worker.function for worker in workers.values()]
-    greeting = {
-        spec: [*worker.greeting, linked[spec], variable_at_risk(worker.function, functions)]
-        for spec, worker in workers.items()
-    }
+    greeting = {spec: worker.greeting for spec, worker in workers.items()}
     lists: dict[bool, Any] = {}
 
     def answer(request: dict[str, Any]) -> dict[str, Any]:

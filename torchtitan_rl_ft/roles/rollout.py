@@ -304,12 +304,10 @@ async def _load_plugins(
         inputs.dataset.save_images(resolved.run_folder)
     per_step = plugins.epochs_per_step(source, resolved.sections)
     environment = await stack.enter_async_context(
-        open_environment(
-            resolved, context, codec, warn, step, epochs_per_step=per_step, events=events
-        )
+        open_environment(resolved, context, codec, warn, step, epochs_per_step=per_step)
     )
     scorer = await stack.enter_async_context(
-        open_scorer(resolved, context, warn, step, environment, per_step, images, events)
+        open_scorer(resolved, context, warn, step, environment, per_step, images)
     )
     note = note_of(resolved.run_folder, Owner.from_environment(), "checked.json")
     await stack.enter_async_context(checking(inputs, note, warn))

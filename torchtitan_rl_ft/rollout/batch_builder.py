@@ -34,6 +34,11 @@ FUNCTION_CHECK_STEP = 20
 group. The user then need not wait for the final summary to learn that they teach nothing."""
 
 
+def group_name(group_id: int) -> str:
+    """Name a training group in requests, events and the count of lost samples."""
+    return f"group-{group_id}"
+
+
 class BatchBuilder:
     """Seals accepted prompt groups into batches, and computes how old their samples are.
 
@@ -169,6 +174,7 @@ class BatchBuilder:
         batch.meta.update(context.metrics.take_episodes(g.episodes for g in groups))
         written = await asyncio.to_thread(self._journal.write_batch, batch)
         sealed = self._journal.seal(written, group_ids)
+        context.losses.sealed(list(map(group_name, group_ids)), self._unsealed_groups)
         if self.dumps is not None:
             self.dumps.add(sealed.step)
         # Count the batches whose advantages are all zero, to warn if the model learns nothing. With
@@ -177,6 +183,10 @@ class BatchBuilder:
             context.starvation.sealed(any(part.any() for part in batch.parts("advantages")))
         if sealed.step == FUNCTION_CHECK_STEP and sealed.step < self.rules.total_steps:
             self._warn_of_flat_functions()
+
+    def _unsealed_groups(self) -> list[str]:
+        pending = (group.group_id for group in self._journal.pending())
+        return [group_name(group_id) for group_id in (*self.accepted, *pending)]
 
     def _warn_of_flat_functions(self) -> None:
         """Warn about the reward functions whose scores have not varied within any group so far.

@@ -11,6 +11,8 @@ from torchtitan_rl_ft.events.log import EventSink
 from torchtitan_rl_ft.journal.ledger import Ledger
 from torchtitan_rl_ft.planning.concurrency import group_limit
 from torchtitan_rl_ft.planning.job_plan import JobPlan
+from torchtitan_rl_ft.plugins.history import Losses
+from torchtitan_rl_ft.plugins.retries import TrainingWaits
 from torchtitan_rl_ft.rollout.background import Background
 from torchtitan_rl_ft.rollout.frozen_groups import FrozenGroups
 from torchtitan_rl_ft.rollout.pipeline_metrics import PipelineMetrics
@@ -42,6 +44,8 @@ class RolloutContext:
         self.background = Background()
         self.policy = PolicyWatch(serving, self._served)
         self.starvation = Starvation(config, events)
+        self.losses = Losses(run.plugin_history, config, len(self.journal.plan))
+        self.waits = TrainingWaits(config.environment, events, self.losses)
         self.frozen = FrozenGroups(config, serving, events)
         self.metrics = PipelineMetrics()
         ledger.on_published(self.metrics.published)

@@ -4,39 +4,31 @@ group_rollout.py supplies the model's replies. Between two replies, a background
 environment in a worker process (environments/pool.py). Every reply and observation is written to
 the journal before the episode goes on, so a new instance or a restarted role can catch up.
 
-When a call fails, plugins/outages.py decides whether the model or a service has caused that. The
-model's failure gets a low reward. For a service's failure the episode waits and tries again, or
-else ends unscored.
+When a call fails, the episode loses its instance, and plugins/retries.py decides what follows.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import math
 import secrets
 from collections.abc import Awaitable, Callable
+from dataclasses import replace
 from typing import Any, TypeVar
 
 import msgspec
 
 from torchtitan_rl_ft.concurrency import fairness
+from torchtitan_rl_ft.config.sections.environment import LOWEST
 from torchtitan_rl_ft.environments.asking import Cue
-from torchtitan_rl_ft.environments.pool import (
-    CallTimeout,
-    Instance,
-    InstanceLost,
-    NoInstance,
-    Step,
-)
-from torchtitan_rl_ft.environments.processes import Disconnected
-from torchtitan_rl_ft.environments.protocol import Message
+from torchtitan_rl_ft.environments.pool import Instance, InstanceLost, Step
 from torchtitan_rl_ft.journal.drop_kinds import TOO_LONG
 from torchtitan_rl_ft.journal.episode_turns import TurnRow
 from torchtitan_rl_ft.liveness import clock
-from torchtitan_rl_ft.plugins.connections import PARSING_ERRORS
-from torchtitan_rl_ft.plugins.network import Contact
-from torchtitan_rl_ft.plugins.outages import NETWORK_TRIES, Call, Result, Verdict
+from torchtitan_rl_ft.plugins.failures import Failure
 from torchtitan_rl_ft.plugins.protocols import Prompt, Response
+from torchtitan_rl_ft.plugins.retries import Retries, Tries, Verdict
 from torchtitan_rl_ft.rewards.scores import Score
 from torchtitan_rl_ft.rewards.weighted import ENVIRONMENT
 from torchtitan_rl_ft.rollout.episode import Episode, GroupDropped
@@ -51,16 +43,13 @@ from torchtitan_rl_ft.rollout.episode_state import (
 from torchtitan_rl_ft.rollout.job_environment import JobEnvironment
 from torchtitan_rl_ft.rollout.observations import observe, reset_difference, step_difference
 from torchtitan_rl_ft.rollout.partials import PartialGroup
-from torchtitan_rl_ft.rollout.serving_client import pause, sample_seed
+from torchtitan_rl_ft.rollout.serving_client import sample_seed
 from torchtitan_rl_ft.rollout.transcript import LIMITS, Outcome
 from torchtitan_rl_ft.samples import Sample, encode
 
 T = TypeVar("T")
 
 ROLE_RESTARTED = "the rollout role was restarted"
-
-RESET = "reset"
-STEP = "step"
 
 
 class EnvironmentEpisode(Episode):
@@ -74,6 +63,7 @@ class EnvironmentEpisode(Episode):
         prompt: The group's prompt.
         partial: Holds the group's journaled turns, and stores new ones.
         index: The episode's number in its group.
+        retries: Repeats failed calls. Without it, the first failure ends the episode.
         held_out: Whether the episode belongs to an evaluation.
         on_recovery: Called with the fields of an event each time the episode recovers from a fault.
     """
@@ -85,6 +75,7 @@ class EnvironmentEpisode(Episode):
         partial: PartialGroup,
         index: int = 0,
         *,
+        retries: Retries | None = None,
         held_out: bool = False,
         on_recovery: Callable[..., object] = lambda **fields: None,
     ) -> None:
@@ -105,30 +96,24 @@ class EnvironmentEpisode(Episode):
         # This says why the last instance was lost. If a journaled episode needs a new instance
         # before any call has failed here, the cause was a restart of this role.
         self._loss_cause = ROLE_RESTARTED
-        self._outages = environment.outages
-        if self._outages:
-            self._outages.callers.add(self)
-        # This tracks the tries of each call of the environment, by operation and turn.
-        self._calls: dict[tuple[str, int], Call] = {}
-        self._last_call = RESET, 0
         self._needs_new_worker = False
-        # A failure is *excused* if `Call.failed` has told this episode to retry, as after an
-        # outage. It does not count against the model, and neither does starting the episode over
-        # because of it.
-        self._excused = False
-        self._excused_restarts = 0
-        # This is the last error that cost the episode its environment instance, as long as the
-        # model may have caused it. If the failure repeats, the model is blamed.
-        self._suspect: InstanceLost | None = None
-        # The events of recoveries from the error in `_suspect` are held back. If the model turns
-        # out to have caused the error, those recoveries were no faults of the job, and are never
-        # reported.
-        self._unreported: list[dict[str, Any]] = []
+        self._retries = retries
+        # These describe the failure that the episode has not yet got past, if there is one.
+        self._tries: Tries | None = None
+        self._failed_at = 0
+        self._killed = False
+        self._repeated: InstanceLost | None = None
+        # The event of the recovery from that failure is held back until the episode gets past it.
+        self._unreported: dict[str, Any] | None = None
         self._act(None)
 
     @property
     def state(self) -> EpisodeState:
         return self._state
+
+    @property
+    def is_retrying(self) -> bool:
+        return self._tries is not None
 
     def input_ids(self) -> list[int]:
         row = self._state.row
@@ -155,7 +140,7 @@ class EnvironmentEpisode(Episode):
         """Cancel the episode's background task, and release its instance when the task ends."""
         assert self.acting is not None
         self.acting.cancel()
-        self._stop_calling()
+        self._end_tries()
         # Retrieve the task's exception, so that asyncio does not log it as never retrieved.
         self.acting.add_done_callback(lambda task: task.cancelled() or task.exception())
         self.acting.add_done_callback(lambda task: self._release())
@@ -193,7 +178,6 @@ class EnvironmentEpisode(Episode):
         lost.
         """
         state = self._state
-        losses = 0
         if reply is None:
             await self._load()
         else:
@@ -210,182 +194,86 @@ class EnvironmentEpisode(Episode):
                 elif state.turns and state.turns[-1].observation is None:
                     await self._step(self._instance)
                 else:
-                    self._clear_suspect()
+                    if self._position() >= self._failed_at:
+                        self._got_past_failure()
                     return self._prepare_reply()
             except InstanceLost as e:
-                self._release()
-                verdict = await self._attribute_failure(e)
-                if verdict is Verdict.UNSCORED:
-                    await self._end("failed", str(e))
-                elif verdict is Verdict.MODEL:
-                    losses += 1
-                    await self._after_loss(e, losses, had_instance)
+                await self._after_failure(e, acted=had_instance or e is self._repeated)
             except ValueError as e:
                 # The chat template has refused the environment's messages.
-                await self._end("failed", str(e))
+                await self._after_failure(InstanceLost(Failure(str(e))), acted=had_instance)
         self._release()
-        self._clear_suspect()
-        self._stop_calling()
+        self._got_past_failure()
         self._set_result(state.end)
 
-    def _stop_calling(self) -> None:
-        """Tell the outage tracker that this episode makes no more calls, so that no failing call of
-        another episode waits for its results."""
-        if self._outages:
-            self._outages.callers.discard(self)
-        for call in self._calls.values():
-            call.close()
+    def _position(self) -> int:
+        """Return how far the episode has come: its replies plus its observations."""
+        return len(self._state.turns) + len(self._state.observations)
 
-    async def _attribute_failure(
-        self, error: InstanceLost, contact: Contact | None = None
-    ) -> Verdict:
-        """Decide whether the model or a service has caused the failure of the last call.
+    async def _after_failure(self, error: InstanceLost, *, acted: bool) -> None:
+        """Release the instance, and either end the episode or return when the next try is due.
 
-        This may wait for a long time, until other episodes' calls show whether the service works.
-
-        Args:
-            error: The failure.
-            contact: What the call met on the network, if `error` does not carry that.
-
-        Returns:
-            RETRY: The episode should try again with a new instance. The old one is released.
-            UNSCORED: A service has failed for this episode, so it should get no reward.
-            MODEL: No service explains the failure.
-
-        Raises:
-            ServiceDown: A service has been unavailable for longer than the job allows.
+        `acted` says that the failed call was the step for the newest reply, or a call for the
+        reward. Only those can get the error reward, because the model has no part in the others.
         """
+        self._release()
         self._loss_cause = str(error)
-        self._needs_new_worker = not error.worker_ended
-        self._excused = False
-        call = self._calls.get(self._last_call)
-        if call is None:
-            return Verdict.MODEL
-        operation, _ = self._last_call
-        contact = contact or error.contact
-        # The model cannot cause a failure to construct an instance, or the failure of a reset that
-        # has worked before.
-        certain = isinstance(error, NoInstance) or (operation == RESET and call.has_worked)
-        # HTTP 403 and 404 count as a service's failure, except in a step. There they refuse a
-        # request that the model has made.
-        access_denied = contact.denied and not operation.startswith(STEP)
-        by_service = certain or contact.failed or access_denied
-        # Starting an episode over repeats its side effects. The recovery "abandon" therefore allows
-        # that only when a service is down.
-        abandons = self._environment.pool.recovery == "abandon" and operation != RESET
-        malformed = any(f"raised {each.__name__}:" in str(error) for each in PARSING_ERRORS)
-        crashed = error.killed or (error.worker_ended and not contact.failed)
-        if crashed or (abandons and malformed and not by_service):
-            call.close()
-            return Verdict.MODEL
-        hung = isinstance(error, CallTimeout)
-        # Unless a service has clearly turned the call away, the call may have had side effects that
-        # a retry would repeat.
-        harmful = abandons and (hung or contact.status == 500 or not by_service)
-        # Ask for several tries only if the network is involved. An error in the environment's own
-        # code is retried by `_after_loss` instead.
-        repeats = (by_service or (hung and contact.used)) and not harmful
-        verdict = await call.failed(
-            Result(contact, str(error), by_service, hung),
-            NETWORK_TRIES if repeats else 1,
-            harmful=harmful,
-            certain=certain,
-        )
-        if verdict is Verdict.RETRY:
-            self._excused = True
-            self._release()
-        return verdict
+        self._killed = error.killed
+        self._needs_new_worker = not error.killed
+        section = self._config.environment
+        failure = error.failure if acted else replace(error.failure, blameless=True)
+        penalized: Outcome = "timeout" if failure.timed_out else "error"
+        if self._retries is None:
+            has_key = not failure.blameless and section.penalty_key(timed_out=failure.timed_out)
+            return await self._end(penalized if has_key else "failed", failure.error)
+        abandons = acted and self._environment.pool.recovery == "abandon"
+        if abandons and error.killed:
+            return await self._end("abandoned", failure.error)
+        self._failed_at = max(self._failed_at, self._position())
+        if self._tries is None:
+            code = f"{section.key} = {getattr(section, section.key.partition('.')[2])!r}"
+            self._tries = Tries(self._retries, code, self._environment.pool.control)
+        repeatable = not abandons or failure.blameless
+        verdict = await self._tries.failed(failure, [self.index], repeatable=repeatable)
+        if verdict is not Verdict.RETRY:
+            self._end_tries()
+            await self._end(penalized if verdict is Verdict.PENALIZED else "failed", failure.error)
 
-    async def _after_loss(self, error: InstanceLost, losses: int, acted: bool) -> None:
-        """Retry or end the episode after a failure that no service explains.
+    def _got_past_failure(self) -> None:
+        if self._unreported is not None:
+            self._on_recovery(**self._unreported)
+        if self._tries is not None:
+            self._tries.retries.waits.advanced()
+        self._end_tries()
 
-        If the step for the newest reply or the call for the reward keeps failing, and not because
-        of a lost connection, the model is blamed, and gets the error reward. With the recovery
-        `"abandon"`, which repeats no call, one such failure is enough, unless the worker was killed
-        from outside. If the tries run out for another reason, the episode ends unscored. Otherwise
-        this returns, after a backoff from the second failure on, and the caller tries again.
+    def _end_tries(self) -> None:
+        if self._tries is not None:
+            self._tries.close()
+        self._tries = self._unreported = None
 
-        Args:
-            error: The failure that lost the instance.
-            losses: The number of such failures since the last reply, including this one.
-            acted: Whether the failed call was the step for the newest reply or the call for the
-                reward, as opposed to a reset or a call that repeats an earlier turn.
-        """
-        out_of_tries = not self._outages or losses >= max(2, self._config.rl.max_prompt_failures)
-        repeated = self._suspect is not None
-        may_be_model = self._outages and acted and not error.blameless
-        self._suspect = error if may_be_model else None
-        only_try = self._environment.pool.recovery == "abandon" and not error.killed
-        if self._suspect and (only_try or (out_of_tries and repeated)):
-            await self._blame_model(error)
-        elif out_of_tries:
-            await self._end("failed", str(error))
-        elif losses > 1:
-            await pause(losses)
+    def _may_be_penalized(self) -> bool:
+        """Return whether the last failure would get the user's error reward if it came again."""
+        if self._tries is None or self._killed or self._tries.failure.blameless:
+            return False
+        return bool(self._config.environment.penalty_key(timed_out=self._tries.failure.timed_out))
 
-    async def _blame_model(self, error: InstanceLost) -> None:
-        """End the episode as the model's failure, which gives it the error reward.
-
-        The recoveries that this failure caused were no faults of the job, so their events are
-        discarded.
-        """
-        self._unreported.clear()
-        await self._end("error", str(error))
-
-    def _clear_suspect(self) -> None:
-        """Stop suspecting the model of the last failure, and report the recoveries whose events
-        were held back."""
-        self._suspect = None
-        while self._unreported:
-            self._on_recovery(**self._unreported.pop(0))
-
-    async def _fails_again(self, suspect: InstanceLost) -> bool:
-        """Return whether the episode's replies cause the error `suspect` again on a new instance.
-
-        This is for an environment that is not deterministic, so the observations may differ. The
-        error must come from the same call, be of the same kind, and not be explained by an outage.
-        Without this test, the episode would start over, and the model would replace the replies
-        that broke the environment with luckier ones.
-        """
+    async def _send_replies_again(self) -> None:
+        """Send all replies to a new instance, whatever it answers, to see if the last call fails
+        again. Otherwise an environment that is not deterministic would start over after each
+        failure, and the model would replace the replies that broke it with luckier ones."""
         state = self._state
-        number = 0
         instance, _ = await self._new_instance(self._cue(0).expected)
-        last = len(state.observations) + 1
+        for number in range(1, len(state.observations) + 1):
+            if (await self._send(instance, number)).done and number < len(state.turns):
+                return
         try:
-            for number in range(1, last + 1):
-                if number == last and state.outcome:
-                    await self._rewards(instance)
-                else:
-                    step = await self._send(instance, number)
-                    if step.done and number < len(state.turns):
-                        break
+            if state.outcome:
+                await self._call(instance.get_reward())
+            else:
+                await self._send(instance, len(state.turns))
         except InstanceLost as e:
-            self._release()
-            # An error's message begins with the method and the exception's class, each before a
-            # colon.
-            same_kind = str(e).split(":")[:2] == str(suspect).split(":")[:2]
-            if number == last and same_kind:
-                return not e.killed and await self._attribute_failure(e) is Verdict.MODEL
-        return False
-
-    def _begin_call(self, operation: str, turn: int = 0) -> None:
-        """Tell the outage tracker that a try of this call begins."""
-        self._last_call = operation, turn
-        if self._last_call in self._calls:
-            self._calls[self._last_call].begin()
-        elif self._outages:
-            # A column of the data row chooses between several environments, and each may use its
-            # own service. Only calls to the same environment say anything about each other's
-            # failures.
-            if self._environment.pool.by_column:
-                operation = f"{self._data_row().get('environment')}: {operation}"
-            key = self._config.environment.key
-            self._calls[self._last_call] = Call(self._outages, key, self._seed, operation)
-
-    def _call_succeeded(self, instance: Instance) -> None:
-        """Tell the outage tracker that the last call has worked, so its services are up."""
-        if self._outages:
-            self._calls[self._last_call].succeeded(instance.contact)
+            self._repeated = e
+            raise
 
     async def _load(self) -> None:
         """Rebuild the episode's state from the records that the journal already has of it."""
@@ -407,13 +295,13 @@ class EnvironmentEpisode(Episode):
 
         A new episode only needs a reset. After a fault, the instance must catch up with the turns
         so far. If it then gives other results than the journal has, the episode starts over. With
-        the recovery `"abandon"`, an episode that has turns ends unscored instead, unless it lost
-        its instance to an outage.
+        the recovery `"abandon"`, an episode that has turns ends unscored instead, unless
+        `_after_failure` has allowed another try.
         """
         state = self._state
         pool = self._environment.pool
         abandons = bool(state.turns) and pool.recovery == "abandon"
-        if abandons and not self._excused:
+        if abandons and self._tries is None:
             return await self._end("abandoned", self._loss_cause)
         instance, start = await self._new_instance(self._cue(0).expected)
         if state.start is None:
@@ -422,58 +310,37 @@ class EnvironmentEpisode(Episode):
             difference = "the recovery 'abandon' repeats no call"
         else:
             difference = await self._catch_up(instance, state.start, start)
-        # The model is not suspected if an outage or a kill from outside explains the failure.
-        suspect = self._suspect
-        if self._excused or (suspect and suspect.killed):
-            suspect = None
-        if difference and suspect and await self._fails_again(suspect):
-            return await self._blame_model(suspect)
-        cause = await self._record_recovery(difference, defer_report=suspect is not None)
+        if difference and not abandons and self._may_be_penalized():
+            await self._send_replies_again()
+        await self._record_recovery(difference)
         if not difference:
             return
         if not abandons and self._environment.warned.first("restart"):
             self._environment.warn(f"an episode starts over after a fault, because {difference}")
-        await self._start_over(cause)
+        self.times.restart()
+        _, start = await self._new_instance()
+        await self._record_start(start)
 
-    async def _record_recovery(self, difference: str | None, *, defer_report: bool) -> str:
-        """Journal a recovery, report it as an event, and return its cause.
+    async def _record_recovery(self, difference: str | None) -> None:
+        """Journal a recovery, and report it as an event.
 
-        `difference` says how the new instance's results differ from the journal's, if they do. With
-        `defer_report`, the event is held back until it is known that the model did not cause the
-        failure.
+        `difference` says how the new instance's results differ from the journal's, if they do.
         """
         took_s = self.times.unsettled_s
         turns = len(self._state.observations)
         await self._record(EpisodeRecovery(took_s))
-        cause = f"{self._loss_cause}, and {difference}" if difference else self._loss_cause
         recovery = {
             "sample": self.index,
             "recovery": "restart" if difference else self._environment.pool.recovery,
             "turns": turns,
             "took_s": round(took_s, 3),
-            "cause": cause,
+            "cause": f"{self._loss_cause}, and {difference}" if difference else self._loss_cause,
             "lost_worker": self._loss_cause != ROLE_RESTARTED,
         }
-        if defer_report:
-            self._unreported.append(recovery)
-        else:
+        if self._tries is None or self._killed:
             self._on_recovery(**recovery)
-        return cause
-
-    async def _start_over(self, cause: str) -> None:
-        """Discard the episode's turns, and begin again with a new instance.
-
-        If the episode has already restarted `rl.max_prompt_failures` times, not counting restarts
-        after an outage, it ends unscored instead.
-        """
-        if self._excused:
-            self._excused_restarts += 1
-        restarts = self._state.restarts
-        if restarts - self._excused_restarts >= self._config.rl.max_prompt_failures:
-            return await self._end("failed", f"{cause}, after {restarts} restarts")
-        self.times.restart()
-        _, start = await self._new_instance()
-        await self._record_start(start)
+        else:
+            self._unreported = recovery
 
     async def _new_instance(self, expected: str = "") -> tuple[Instance, EpisodeStart]:
         """Release the current instance, get another one, and reset it.
@@ -482,12 +349,8 @@ class EnvironmentEpisode(Episode):
         the agent's first request in the journal; see `Cue.expected`.
         """
         self._release()
-        self._begin_call(RESET)
-        self._instance, start = await self._environment.pool.start(
-            lambda instance: self._reset(instance, expected), fresh=self._needs_new_worker
-        )
-        self._call_succeeded(self._instance)
-        return self._instance, start
+        self._instance = await self._environment.pool.acquire(fresh=self._needs_new_worker)
+        return self._instance, await self._reset(self._instance, expected)
 
     def _data_row(self) -> dict[str, Any]:
         """Return the data row that the environment's `reset` gets, with the prompt as messages."""
@@ -526,9 +389,7 @@ class EnvironmentEpisode(Episode):
         state = self._state
         resumes = self._environment.pool.recovery == "resume"
         if resumes and state.snapshot is not None:
-            self._begin_call("restore")
-            await self._call(instance.restore(state.snapshot))
-            return self._call_succeeded(instance)
+            return await self._call(instance.restore(state.snapshot))
         mask = self._environment.pool.mask
         if change := reset_difference(old, new, mask):
             return f"reset gave another prompt for the same seed: {change}"
@@ -538,60 +399,16 @@ class EnvironmentEpisode(Episode):
         if not resumes or self._config.environment.factory:
             for turn in range(1, len(state.observations) + 1):
                 step = await self._send(instance, turn)
-                change = step_difference(state, turn, step, mask)
-                if change and step.unreachable:
-                    raise InstanceLost(step.unreachable) from Disconnected("", step.contact)
-                if change:
+                if change := step_difference(state, turn, step, mask):
                     return f"the replay of turn {turn} gave another result: {change}"
         return None
 
     async def _step(self, instance: Instance) -> None:
-        """Pass the newest reply to the environment, and journal the observation that it returns.
-
-        If the step fails, this either ends the episode, or releases the instance so that the
-        caller's loop recovers it and repeats the step.
-        """
-        try:
-            step = await self._send(instance, len(self._state.turns))
-        except CallTimeout as e:
-            self._release()
-            return await self._after_timeout(e)
-        if step.error:
-            # Free the worker before waiting for a verdict. Another episode may need it to make the
-            # calls that show whether the service works.
-            self._release()
-            verdict = await self._attribute_failure(InstanceLost(step.error), step.contact)
-            if verdict is not Verdict.RETRY:
-                await self._end("error" if verdict is Verdict.MODEL else "failed", step.error)
-            return
-        if step.unreachable:
-            verdict = await self._attribute_failure(InstanceLost(step.unreachable), step.contact)
-            if verdict is Verdict.RETRY:
-                return
-            # If the tool's service works for other calls, the episode goes on, and the model gets
-            # the tool's error as its observation. Otherwise the episode ends unscored.
-            if verdict is Verdict.UNSCORED and not self._calls[self._last_call].saw_service_up:
-                return await self._end("failed", step.unreachable)
-        try:
-            observation = observe(self._state, len(self._state.turns), step)
-        except ValueError as e:
-            # The chat template has refused the messages that this reply has led to.
-            return await self._end("error" if step.ask or self._outages else "failed", str(e))
+        """Pass the newest reply to the environment, and journal the observation that it returns."""
+        step = await self._send(instance, len(self._state.turns))
+        observation = observe(self._state, len(self._state.turns), step)
         observation.took_s = self.times.unsettled_s
         await self._record(observation, step.snapshot)
-
-    async def _after_timeout(self, error: CallTimeout) -> None:
-        """End the episode after a step has timed out, unless `_attribute_failure` asks for a retry,
-        as after an outage."""
-        verdict = await self._attribute_failure(error)
-        has_reward = self._config.environment.timeout_reward is not None
-        if verdict is Verdict.MODEL:
-            await self._end("timeout", str(error))
-        elif verdict is Verdict.UNSCORED:
-            # A call that hung on a service normally leaves the episode unscored. It gets
-            # environment.timeout_reward, if that is set, when the service has answered later calls.
-            is_penalized = has_reward and self._calls[self._last_call].others_worked
-            await self._end("timeout" if is_penalized else "failed", str(error))
 
     def _cue(self, number: int) -> Cue:
         """Return the information that accompanies reply `number` to the environment. 0 stands for
@@ -603,12 +420,9 @@ class EnvironmentEpisode(Episode):
         state = self._state
         turn = self._state.turns[number - 1]
         assert state.start is not None
-        self._begin_call(_operation(turn.message), number)
         message = state.sent(turn)
         cue = self._cue(number)
         step = await self._call(instance.step(message, state.start.id, number, cue))
-        if not (step.error or step.unreachable):
-            self._call_succeeded(instance)
         # The agent has begun a new conversation, so the caller will tokenize a whole prompt. Let
         # other tasks run before that long piece of work.
         if step.ask and step.ask.opens:
@@ -618,18 +432,33 @@ class EnvironmentEpisode(Episode):
     async def _finish(self, instance: Instance, outcome: Outcome) -> None:
         """Get the episode's rewards from its instance, and journal the end of the episode."""
         await fairness.turn(sum(row.used for row in self._state.rows))
-        reward, scores = await self._rewards(instance)
+        reward = await self._call(instance.get_reward())
+        scores = dict.fromkeys(self._environment.pool.hosted_rewards, Score())
+        for spec in [] if instance.model_error else scores:
+            scores[spec] = await self._hosted_score(instance, spec)
+            if scores[spec].error:
+                break
         await self._record(
             End(outcome, instance.model_error, self.times.unsettled_s, reward, scores)
         )
 
-    async def _rewards(self, instance: Instance) -> tuple[float | None, dict[str, Score]]:
-        """Return the environment's final reward, and the scores of the reward functions that run in
-        its worker."""
-        self._begin_call("get_reward")
-        found = await self._call(instance.finish(self._prompt, self.response(), self._outages))
-        self._call_succeeded(instance)
-        return found
+    async def _hosted_score(self, instance: Instance, spec: str) -> Score:
+        """Call a reward function that needs the instance. If it raises, call it again there, which
+        repeats none of the episode's side effects."""
+        response = self.response()
+
+        def attempt() -> Awaitable[Score | Failure]:
+            return self._call(instance.score(spec, self._prompt, response), is_new=False)
+
+        result = await attempt()
+        if isinstance(result, Failure) and self._retries is not None:
+            tries = Tries(self._retries, f"rl.reward = {spec!r}", self._environment.pool.control)
+            with contextlib.closing(tries):
+                while isinstance(result, Failure):
+                    if await tries.failed(result, [self.index]) is not Verdict.RETRY:
+                        return Score(error=result.error, penalty=tries.penalty)
+                    result = await attempt()
+        return Score(error=result.error) if isinstance(result, Failure) else result
 
     async def _end(self, outcome: Outcome, error: str = "") -> None:
         await self._record(End(outcome, error, self.times.unsettled_s))
@@ -649,9 +478,8 @@ class EnvironmentEpisode(Episode):
     def _set_result(self, end: End) -> None:
         """Set the attributes that describe a finished episode: its rows, transcript and rewards."""
         state = self._state
-        timeout_reward = self._config.environment.timeout_reward
+        section = self._config.environment
         (self.prompt_ids, self.sample), *self.later_rows = state.trained_rows()
-        self.has_tools = bool(state.start and state.start.tools)
         self.transcript = state.transcript()
         self.collected = state.reward
         reward = state.reward
@@ -659,42 +487,31 @@ class EnvironmentEpisode(Episode):
             reward = reward or 0.0
         self.scores = end.scores | {ENVIRONMENT: Score.of(reward)}
         self.cut_short = end.outcome in LIMITS and end.reward is None and (reward or 0.0) <= 0
-        uses_timeout_reward = timeout_reward is not None or not self._environment.rewards
-        if end.outcome == "timeout" and uses_timeout_reward:
-            self.fixed_reward = timeout_reward
-        elif end.outcome in ("failed", "abandoned"):
-            # The model is not at fault, so NaN leaves the episode unscored.
-            self.fixed_reward = math.nan
-        elif end.error or end.outcome == "error":
-            self.fixed_reward = 0.0
-            self.blamed = True
+        if end.outcome in ("error", "timeout"):
+            self.penalty = section.penalty(timed_out=end.outcome == "timeout")
+        elif end.error and end.outcome in LIMITS:  # the agent has raised at its limit
+            self.penalty = LOWEST if section.error_reward is None else section.error_reward
+        if end.error or end.outcome not in ("done", *LIMITS):
+            self.fixed_reward, self.failure = math.nan, end.error
         self.over = True
 
-    async def _call(self, call: Awaitable[T]) -> T:
+    async def _call(self, call: Awaitable[T], *, is_new: bool = True) -> T:
         """Await a call of the environment.
 
         Count it as running meanwhile, which the rollout role takes as progress, and record its
-        duration.
+        duration. Unless it is a retry, it also shows waiting samples that the job advances.
         """
         started_s = clock.real()
-        self._environment.episode_calls += 1
+        self._environment.calls += 1
+        advances = is_new and self._tries is None and self._retries
         try:
-            return await call
+            with advances.waits.working() if advances else contextlib.nullcontext():
+                return await call
         finally:
-            self._environment.episode_calls -= 1
+            self._environment.calls -= 1
             self.times.called(started_s)
 
     def _release(self) -> None:
         if self._instance is not None:
             self._instance.release()
             self._instance = None
-
-
-def _operation(reply: Message) -> str:
-    """Return the name under which the outage tracker groups the step for `reply`.
-
-    The name lists the tools that the reply calls. Only steps that call the same tools show whether
-    each other's services work.
-    """
-    calls = [call for call in reply.get("tool_calls") or () if not call.get("error")]
-    return " ".join([STEP, *sorted({call["function"]["name"] for call in calls})])

@@ -50,20 +50,30 @@ class Episode:
         self.sample = Sample()
         """All tokens after the prompt, in the first row."""
         self.later_rows: list[Row] = []
-        self.has_tools = False
         self.transcript: Transcript | None = None
         self.scores: dict[str, Score] = {}
         """The rewards that the environment's worker computed, by spec."""
         self.fixed_reward: float | None = None
         """Replaces all rewards. NaN leaves the episode unscored."""
-        self.blamed = False
-        """It gets the error reward, which also replaces `fixed_reward`."""
+        self.penalty: float | str | None = None
+        """Its error reward, a number or "lowest", which also replaces `fixed_reward`."""
+        self.failure = ""
+        """The error that has left it unscored, or has brought it the error reward."""
         self.collected: float | None = None
         """The sum of the environment's rewards, if it gave any."""
         self.cut_short = False
         """It reached a limit with neither a final reward nor a gain from its steps."""
         self.reward: float | None = None
         """Once its group is scored, without the overlong penalty."""
+
+    @property
+    def blamed(self) -> bool:
+        return self.penalty is not None
+
+    @property
+    def is_retrying(self) -> bool:
+        """Whether it has not yet got past a failed call."""
+        return False
 
     @property
     def rows(self) -> list[Row]:

@@ -33,7 +33,7 @@ from torchtitan_rl_ft.journal.store import FinishedGroup, NewGroup, PromptGroup
 from torchtitan_rl_ft.liveness import clock, pulse
 from torchtitan_rl_ft.platform.heap import trim_heap
 from torchtitan_rl_ft.plugins.loading import describe_error
-from torchtitan_rl_ft.rollout.batch_builder import BatchBuilder
+from torchtitan_rl_ft.rollout.batch_builder import BatchBuilder, group_name
 from torchtitan_rl_ft.rollout.context import RolloutContext
 from torchtitan_rl_ft.rollout.episode import GroupDropped
 from torchtitan_rl_ft.rollout.group_rollout import GroupFiltered, GroupRollout, ScoredGroup
@@ -308,7 +308,7 @@ class GroupPool:
         del self._places[group_id]
         self._unstarted.appendleft(self._suspended.pop(group_id))
         events = self._context.events
-        name = f"group-{group_id}"
+        name = group_name(group_id)
         ev.emit(events, ev.Partial, phase="discard", cause=reason, subject=name, tokens=tokens)
 
     def _reissue(self, group_id: int, reason: str) -> None:
@@ -337,7 +337,7 @@ class GroupPool:
             if group_id not in self._suspended:
                 del self._places[group_id]
                 del self._crashes[group_id]
-        # A running call of an environment, and a call that waits for a service, have their own time
+        # Running calls of the user's code, and the wait after a failed one, have their own time
         # limits, so they count as progress. Neither the trainers' wait for a batch nor this role's
         # wait for samples then times out.
         if self._rollout.is_calling:
@@ -427,7 +427,7 @@ class GroupPool:
                 self._playing[group_id] = partial
         try:
             scored = await self._rollout.run(
-                f"group-{group_id}", prompt, partial, self._batches.why_too_old
+                group_name(group_id), prompt, partial, self._batches.why_too_old
             )
             arrays = await self._arrays(group_id, scored)
         except GroupDropped as e:
@@ -471,7 +471,7 @@ class GroupPool:
             async with self._joining:
                 arrays = await asyncio.to_thread(group_arrays, *parts)
         if self._teacher is not None:
-            arrays[TEACHER_LOGPROBS] = await self._teacher.logprobs(f"group-{group_id}", arrays)
+            arrays[TEACHER_LOGPROBS] = await self._teacher.logprobs(group_name(group_id), arrays)
         if sum(array.nbytes for array in arrays.values()) > MAX_GROUP_BYTES:
             raise RolloutStalled(
                 f"prompt group {group_id} has {len(arrays['tokens'])} tokens in "

@@ -20,14 +20,15 @@ from typing import Any
 import numpy as np
 
 from torchtitan_rl_ft.concurrency.fairness import turn
+from torchtitan_rl_ft.concurrency.tasks import all_or_none
+from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.history import VARIED
 from torchtitan_rl_ft.journal.drop_kinds import ENVIRONMENT, FILTER, GENERATION, REWARD
 from torchtitan_rl_ft.liveness import clock
-from torchtitan_rl_ft.plugins.guard import Quarantined
-from torchtitan_rl_ft.plugins.outages import ServiceDown
 from torchtitan_rl_ft.plugins.protocols import describe_prompt
-from torchtitan_rl_ft.rewards.functions import RewardFailed
+from torchtitan_rl_ft.plugins.retries import CallsKeepFailing, EvaluationWaits, Retries, Waits
+from torchtitan_rl_ft.rewards.filters import FilterFailed
 from torchtitan_rl_ft.rewards.overlong import overlong_penalty
 from torchtitan_rl_ft.rewards.scores import RewardLog, Score, reward_log
 from torchtitan_rl_ft.rollout.advantages import has_signal
@@ -114,17 +115,22 @@ class GroupRollout:
         self.environment = scorer.environment
         self._named: set[str] = set()
         self._decoding = asyncio.Lock()
+        self._scoring = 0
+        self.begin_evaluation()
 
     @property
     def is_calling(self) -> bool:
-        """Whether a call of an environment is running, or a call of an environment or a reward is
-        waiting for a service.
+        """Whether a call of the user's code is running, or waits for its next try.
 
         Such a call has its own time limit, so the caller counts it as progress.
         """
         if self.environment and self.environment.calls:
             return True
-        return self._scorer.rewards.is_waiting()
+        return bool(self._scoring or self._context.waits.samples or self._evaluation.samples)
+
+    def begin_evaluation(self) -> None:
+        """Give the evaluation that follows its whole wait for failed calls."""
+        self._evaluation = EvaluationWaits(self._context.config.environment, self._context.events)
 
     def encode(self, prompt: Prompt) -> list[int]:
         return self._context.codec.encode_prompt(prompt.text)
@@ -153,33 +159,32 @@ class GroupRollout:
         Raises:
             GroupDropped: The group has failed or is filtered out, and must not be retried.
             ConfigError: The user's settings or code cannot work.
-            NothingToLearn: The job cannot get usable samples, for example because a service stays
-                down.
+            NothingToLearn: The job cannot get usable samples, because calls keep failing.
+            CallsKeepFailing: The evaluation must end for that reason.
         """
         config = self._context.config
         held_out = evaluated is not None
         started_s = clock.real()
         replies = Replies(self._context, name, prompt, partial, why_too_old, evaluated)
+        retries = Retries(self._evaluation if held_out else self._context.waits, name, prompt)
         if not partial.episodes:
-            partial.episodes = self._start(name, prompt, partial, held_out)
+            partial.episodes = self._start(retries, partial, held_out)
         episodes = partial.episodes
-
-        async def play() -> None:
-            # Announce that this group will call the rewards later. Reward calls that are failing
-            # now can then wait for that call to show whether their service is down.
-            outages = self._scorer.rewards.outages
-            with outages.expecting() if outages else contextlib.nullcontext():
-                await _play_all(await _sharing_requests(episodes), replies)
-
         try:
-            await self._scorer.watch_environment(prompt, episodes, play, held_out=held_out)
+            await _play_all(await _sharing_requests(episodes), replies, retries.waits)
             played_s = clock.real()
-            group = await self._score_with_retries(prompt, episodes, replies, held_out)
-        except ServiceDown as e:
-            raise NothingToLearn(str(e)) from e
-        except Quarantined as e:
+            self._scoring += 1
+            try:
+                group = await self._score(retries, episodes, held_out)
+            finally:
+                self._scoring -= 1
+        except CallsKeepFailing as e:
+            if held_out:
+                raise
+            raise (NothingToLearn if e.may_pass else ConfigError)(str(e)) from e
+        except FilterFailed as e:
             raise GroupDropped(f"{REWARD} failed: {e}") from e
-        except (GenerationFailed, RewardFailed) as e:
+        except GenerationFailed as e:
             raise GroupDropped(self._failure_reason(e, prompt)) from e
         if config.observability.trace_samples and not held_out:
             at_s = started_s, replies.asked_s, played_s, clock.real()
@@ -187,11 +192,9 @@ class GroupRollout:
             group.trace = times.to_json(group.rewards, [e.times for e in episodes if e.transcript])
         return group
 
-    def _start(
-        self, name: str, prompt: Prompt, partial: PartialGroup, held_out: bool
-    ) -> list[Episode]:
+    def _start(self, retries: Retries, partial: PartialGroup, held_out: bool) -> list[Episode]:
         """Create the group's episodes. Those with an environment begin to reset it at once."""
-        context = self._context
+        context, prompt = self._context, retries.prompt
         indices = range(len(partial.samples))
         if self.environment is None:
             ids = self.encode(prompt)
@@ -199,49 +202,43 @@ class GroupRollout:
             return [Episode(i, ids, limit, context.codec) for i in indices]
 
         def emit(**fields: Any) -> None:
-            ev.emit(context.events, ev.Partial, phase="recover", subject=name, **fields)
+            ev.emit(context.events, ev.Partial, phase="recover", subject=retries.group, **fields)
 
         return [
             EnvironmentEpisode(
-                self.environment, prompt, partial, i, held_out=held_out, on_recovery=emit
+                self.environment,
+                prompt,
+                partial,
+                i,
+                retries=retries,
+                held_out=held_out,
+                on_recovery=emit,
             )
             for i in indices
         ]
 
-    def _failure_reason(self, error: Exception, prompt: Prompt) -> str:
-        """Return the reason to record for a group whose generation or reward has kept failing.
+    def _failure_reason(self, error: GenerationFailed, prompt: Prompt) -> str:
+        """Return the reason to record for a group whose generation has kept failing.
 
-        For a failed generation, this also emits a warning that names the prompt, up to
-        MAX_NAMED_PROMPTS prompts.
+        This also emits a warning that names the prompt, up to MAX_NAMED_PROMPTS prompts.
         """
         name = describe_prompt(prompt)
         failures = self._context.config.rl.max_prompt_failures
         failed = f"failed {failures} times, the last one: {error}, on {name}"
-        if not isinstance(error, GenerationFailed):
-            return f"{REWARD} {failed}"
         if name not in self._named and len(self._named) < MAX_NAMED_PROMPTS:
             self._named.add(name)
             ev.emit(self._context.events, ev.Warn, cause=f"dropped {name}: {error}")
         return f"{GENERATION} {failed}"
 
-    async def _score_with_retries(
-        self, prompt: Prompt, episodes: list[Episode], replies: Replies, held_out: bool
+    async def _score(
+        self, retries: Retries, episodes: list[Episode], held_out: bool
     ) -> ScoredGroup:
-        """Score the finished episodes, and retry up to `rl.max_prompt_failures` attempts in all."""
-        failures = 0
-        while True:
-            try:
-                return await self._score(prompt, episodes, held_out)
-            except RewardFailed as e:
-                failures += 1
-                await replies.back_off(e, failures)
-
-    async def _score(self, prompt: Prompt, episodes: list[Episode], held_out: bool) -> ScoredGroup:
         """Decode and score the finished episodes.
 
         For a training group, also apply the filters and the length penalty. Raises GroupDropped if
         the group must not be trained on.
         """
+        prompt = retries.prompt
         transcripts = [e.transcript for e in episodes if e.transcript]
         responses = []
         # Decode one group at a time. Interleaved groups would all finish decoding together, and
@@ -250,8 +247,13 @@ class GroupRollout:
             for episode in episodes:
                 await turn(sum(len(row.sample.output_ids) for row in episode.rows))
                 responses.append(episode.response())
-        scored = await self._scorer.score(prompt, episodes, responses, held_out=held_out)
-        if all(e.fixed_reward is not None and math.isnan(e.fixed_reward) for e in episodes):
+        scored = await self._scorer.score(
+            prompt, episodes, responses, retries=retries, held_out=held_out
+        )
+        failed = [e.index for e in episodes if e.failure and not e.blamed]
+        if not held_out:
+            self._context.losses.scored(retries.group, failed)
+        if all(e.fixed_reward is not None and not e.blamed for e in episodes):
             raise GroupDropped(f"{ENVIRONMENT} failed: {transcripts[0].error}")
         for episode, reward in zip(episodes, scored.rewards, strict=True):
             episode.reward = reward
@@ -272,9 +274,10 @@ class GroupRollout:
             group.sample_logs = _sample_logs(scored.scores, episodes)
             return group
 
-        reason = await self._scorer.filter(prompt, group.rewards)
-        if reason is not None:
-            raise GroupFiltered(f"{FILTER}: {reason}", group)
+        if self._scorer.filter is not None:
+            reason = await self._scorer.filter.reason_to_drop(prompt, group.rewards, retries)
+            if reason is not None:
+                raise GroupFiltered(f"{FILTER}: {reason}", group)
         rl = self._context.config.rl
         if rl.dynamic_sampling:
             # A reward that fails for every episode also gives equal rewards. Report that as a
@@ -287,8 +290,7 @@ class GroupRollout:
         # differences in length must not hide that the accuracy is equal.
         if rl.overlong_buffer_tokens:
             self._penalize_overlong(group, episodes)
-            if self._context.config.environment.error_reward is None:
-                group.rewards = ranked_last(group.rewards, episodes)
+            group.rewards = ranked_last(group.rewards, episodes)
         group.reward_log["error_reward/fraction"] = [float(e.blamed) for e in episodes]
         self._log_variation(group, episodes)
         return group
@@ -374,29 +376,27 @@ def _sample_logs(
     return logs
 
 
-async def _play(episodes: Sequence[Episode], replies: Replies) -> None:
+async def _play(episodes: Sequence[Episode], replies: Replies, waits: Waits) -> None:
     """Generate replies for `episodes` until they are over.
 
     If there are several episodes, they share only their first request, because their tokens differ
     after that reply. Each then continues in a task of its own.
     """
     while await episodes[0].wants_reply():
-        for episode, reply in zip(episodes, await replies.generate(episodes), strict=True):
+        is_new = not all(episode.is_retrying for episode in episodes)
+        with waits.working() if is_new else contextlib.nullcontext():
+            generated = await replies.generate(episodes)
+        for episode, reply in zip(episodes, generated, strict=True):
             episode.add_reply(reply)
         if len(episodes) > 1:
-            return await _play_all([[e] for e in episodes if not e.over], replies)
+            return await _play_all([[e] for e in episodes if not e.over], replies, waits)
 
 
-async def _play_all(parts: Sequence[Sequence[Episode]], replies: Replies) -> None:
+async def _play_all(parts: Sequence[Sequence[Episode]], replies: Replies, waits: Waits) -> None:
     """Play each list of episodes in `parts` concurrently. The first error cancels the others."""
     if len(parts) == 1:
-        return await _play(parts[0], replies)
-    tasks = [asyncio.create_task(_play(part, replies)) for part in parts]
-    try:
-        await asyncio.gather(*tasks)
-    finally:
-        for task in tasks:
-            task.cancel()
+        return await _play(parts[0], replies, waits)
+    await all_or_none(_play(part, replies, waits) for part in parts)
 
 
 async def _sharing_requests(episodes: Sequence[Episode]) -> list[list[Episode]]:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
-import inspect
 import logging
 import math
 import tempfile
@@ -25,13 +24,13 @@ from torchtitan_rl_ft.journal.exits import ExitNote
 from torchtitan_rl_ft.models.served_model import vocabulary_size
 from torchtitan_rl_ft.plugins import loading
 from torchtitan_rl_ft.plugins.protocols import DataSource, PluginContext, Prompt
-from torchtitan_rl_ft.rewards.functions import RewardFailed
 from torchtitan_rl_ft.rewards.questions import answering
-from torchtitan_rl_ft.rewards.weighted import WeightedRewards, open_rewards, runs_in_process
+from torchtitan_rl_ft.rewards.weighted import WeightedRewards, open_rewards
 from torchtitan_rl_ft.rollout.advantages import own_advantages
 from torchtitan_rl_ft.rollout.evaluation.sets import EvaluationSet, held_out_sets
 from torchtitan_rl_ft.rollout.image_limits import require_image_support, require_text
 from torchtitan_rl_ft.rollout.reward_probe import (
+    RewardFailed,
     open_tag,
     reference_warning,
     repeated_tag_warnings,
@@ -165,12 +164,11 @@ class Inputs:
     async def check_reward_in_worker(self, warn: Warn) -> None:
         """These calls can neither end this process nor change the state of its rewards."""
         config = self.resolved.sections
-        specs = reward_specs(config.rl.reward)
-        if config.environment.key or any(map(self._may_share_state, specs)):
+        if config.environment.key:
             return
         if not (self._probed or self._with_open_tag):
             return
-        async with self.rewards(self.resolved, logger.info, in_workers=True) as rewards:
+        async with self.rewards(self.resolved, logger.info) as rewards:
             await self.check_reward(rewards, warn)
 
     async def check_types(self, warn: Warn, texts: Sequence[str] = ()) -> None:
@@ -180,22 +178,21 @@ class Inputs:
         if not (isinstance(self.source, WatchedSource) and (prompt := self.source.example)):
             return
         own = [spec for spec in reward_specs(config.rl.reward) if spec not in BUILT_IN_REWARDS]
-        in_process = [spec for spec in own if self._may_share_state(spec)]
         # Built-in rewards take both forms, and every release kept the types inside rollout.
-        if not config.environment.key and own == in_process and not (own and job.get(AS_JSON)):
+        if not config.environment.key and not own:
             return
         async with contextlib.AsyncExitStack() as stack:
             rewards = None
-            if not (config.environment.key or in_process):
+            if not config.environment.key:
                 await stack.enter_async_context(answering(_refuse))
-                opened = self.rewards(job, logger.info, in_workers=True)
+                opened = self.rewards(job, logger.info)
                 rewards = await stack.enter_async_context(opened)
             if warning := await type_warning(job, prompt, rewards, self.codec, texts):
                 warn(warning)
 
     @contextlib.asynccontextmanager
     async def rewards(
-        self, job: Resolved, warn: Warn, given: Sequence[str] = (), in_workers: bool = False
+        self, job: Resolved, warn: Warn, given: Sequence[str] = ()
     ) -> AsyncIterator[WeightedRewards]:
         """They can read the images of the probed prompts, and of each set's first one."""
         async with contextlib.AsyncExitStack() as stack:
@@ -205,9 +202,7 @@ class Inputs:
                 await asyncio.to_thread(
                     write_pack, folder / f"probed{SUFFIX}", self._probed_images()
                 )
-            rewards = await open_rewards(
-                job, self.context, warn, given=given, images=folder, in_workers=in_workers
-            )
+            rewards = await open_rewards(job, self.context, warn, given=given, images=folder)
             stack.push_async_callback(rewards.close)
             yield rewards
 
@@ -217,12 +212,6 @@ class Inputs:
         prompts = [self._with_open_tag, *(prompt for part in parts for prompt in part)]
         marks = {mark for p in prompts if p for mark in marks_in(f"{p.text}{p.columns}")}
         return map(self.dataset.image, (mark.digest for mark in marks))
-
-    def _may_share_state(self, spec: str) -> bool:
-        """Such a reward may count on being the only instance, beside its prompt source."""
-        if self.resolved.sections.rl.isolate_rewards or not runs_in_process(spec):
-            return False
-        return self.dataset is None or inspect.isclass(loading.find("rl.reward", spec))
 
     @functools.cached_property
     def _probed(self) -> dict[str, list[Prompt]]:

@@ -13,7 +13,6 @@ from torchtitan_rl_ft.data.dialogue import ChatFormat
 from torchtitan_rl_ft.environments.pool import (
     EnvironmentPool,
 )
-from torchtitan_rl_ft.plugins.outages import Outages
 from torchtitan_rl_ft.rewards.weighted import ENVIRONMENT
 
 
@@ -23,18 +22,12 @@ class JobEnvironment:
     codec: Codec
     chat: ChatFormat
     pool: EnvironmentPool
-    outages: Outages | None
-    """None: the first lost instance fails its episode, so no call is repeated."""
-
     warn: Callable[[str], None]
     warned: Once = field(default_factory=Once)
-    episode_calls: int = 0
-    tasks: set[asyncio.Task[None]] = field(default_factory=set)
+    calls: int = 0
+    """The number of running calls. Each has its own time limit."""
 
-    @property
-    def calls(self) -> int:
-        """The number of running calls and of waits for an outage. Each has its own time limit."""
-        return self.episode_calls + (self.outages.waits if self.outages else 0)
+    tasks: set[asyncio.Task[None]] = field(default_factory=set)
 
     @property
     def rewards(self) -> list[str]:

@@ -44,8 +44,6 @@ def reset_difference(old: EpisodeStart, new: EpisodeStart, mask: Mask) -> str:
 
 def step_difference(state: EpisodeState, number: int, step: Step, mask: Mask) -> str:
     """Like `reset_difference`, for the step after reply `number`."""
-    if step.error:
-        return step.error
     try:
         old, new = state.observations[number - 1], observe(state, number, step)
     except ValueError as e:

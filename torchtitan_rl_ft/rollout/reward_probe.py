@@ -18,8 +18,7 @@ from torchtitan_rl_ft.plugins.typed_json import plain
 from torchtitan_rl_ft.rewards import swift
 from torchtitan_rl_ft.rewards.answers import final_answer, references
 from torchtitan_rl_ft.rewards.conventions import TRL, VERL
-from torchtitan_rl_ft.rewards.functions import RewardFailed
-from torchtitan_rl_ft.rewards.weighted import SKIPPED, Judged, Term, WeightedRewards
+from torchtitan_rl_ft.rewards.weighted import Judged, Term, WeightedRewards
 
 PROBED_ROWS = 4
 _END_OF_PROMPT = "Assistant: <|im_start|>assistant\n"  # what rewards for early verl search for
@@ -37,6 +36,10 @@ _FORMATS = (
     "<think>So.</think> <answer>\\boxed{%s}</answer>",
     "<think>\nSo.\n</think>\n\n\\boxed{%s}",
 )
+
+
+class RewardFailed(Exception):
+    """A call of the reward has failed, which proves nothing about its scores."""
 
 
 def with_reference(prompts: Sequence[Prompt]) -> list[Prompt]:
@@ -71,7 +74,7 @@ async def reference_warning(
                     return True
         return False
 
-    is_verl = any(term.function.convention == VERL.name for term in rewards.terms)
+    is_verl = any(term.convention == VERL.name for term in rewards.terms)
     try:
         async with asyncio.timeout(timeout_s):
             if prompts and (terms := await _needing_strings(judge, rewards.terms, prompts[0])):
@@ -111,13 +114,13 @@ async def _needing_strings(
             judged = await judge(row, text)
             for name, values in found.items():
                 (score,) = judged.scores[name]
-                if not score.error and score is not SKIPPED:
+                if not score.error and score.value is not None:
                     values.add(score.value)
         return found
 
     if not isinstance(prompt.raw, list):
         return []
-    suspects = [term for term in terms if term.function.convention == TRL.name]
+    suspects = [term for term in terms if term.convention == TRL.name]
     as_messages = await scores(prompt, suspects)
     suspects = [term for term in suspects if len(as_messages[term.name]) == 1]
     as_strings = await scores(replace(prompt, raw=prompt.question), suspects)

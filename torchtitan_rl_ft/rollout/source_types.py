@@ -19,9 +19,8 @@ from torchtitan_rl_ft.config.derived.source_json import AS_JSON
 from torchtitan_rl_ft.data.codec import Codec
 from torchtitan_rl_ft.plugins.protocols import DataSource, Prompt, describe_prompt
 from torchtitan_rl_ft.plugins.typed_json import plain
-from torchtitan_rl_ft.rewards.functions import RewardFailed
 from torchtitan_rl_ft.rewards.weighted import WeightedRewards
-from torchtitan_rl_ft.rollout.reward_probe import reward_of, right_and_wrong
+from torchtitan_rl_ft.rollout.reward_probe import RewardFailed, reward_of, right_and_wrong
 
 if TYPE_CHECKING:
     from torchtitan_rl_ft.config.resolve import Resolved

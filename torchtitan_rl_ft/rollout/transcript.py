@@ -11,8 +11,8 @@ from torchtitan_rl_ft.environments.protocol import Message
 from torchtitan_rl_ft.events.episodes import MEASURES, EpisodeSums, total
 
 Outcome = Literal["done", "max_turns", "length", "error", "timeout", "failed", "abandoned"]
-"""An "error" is the model's failure, and is scored. An episode that has failed or was abandoned is
-unscored."""
+"""An "error" or a "timeout" gets the reward that the user has set for it. An episode that has
+failed or was abandoned is unscored."""
 
 LIMITS = ("max_turns", "length")
 

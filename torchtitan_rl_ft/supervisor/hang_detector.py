@@ -31,7 +31,6 @@ from torchtitan_rl_ft.liveness.phase_file import FIRST, TRAINER_PHASES, PhaseRec
 from torchtitan_rl_ft.liveness.phase_limits import Overdue, judge
 from torchtitan_rl_ft.liveness.pulse import FOR_OTHERS
 from torchtitan_rl_ft.liveness.stalls import IDLE_PHASES, Part, StallLimits
-from torchtitan_rl_ft.plugins.call_log import died_in_call
 from torchtitan_rl_ft.storage.errors import unless_storage_fails
 from torchtitan_rl_ft.supervisor.hang_limits import allowed_for_role_s, job_limits
 from torchtitan_rl_ft.supervisor.launchers.base import Place, PlaceLost
@@ -142,11 +141,9 @@ class HangDetector:
         return record.phase == late.phase or record.phase not in self._limits.waiting_s
 
     def _with_excuse(self, found: list[PhaseRecord]) -> list[PhaseRecord]:
-        """A rank that is out of sight may be working, and a reward function has its own limit."""
-        if found[0].rank.isdigit():
-            waits = len(found) < self._job.sections.fault_tolerance.ranks_per_group
-        else:
-            waits = found[0].name == "rollout" and died_in_call(self._folder, found[0].id)
+        """A rank that is out of sight may be working."""
+        ranks = self._job.sections.fault_tolerance.ranks_per_group
+        waits = found[0].rank.isdigit() and len(found) < ranks
         return [dataclasses.replace(r, waits=FOR_OTHERS) for r in found] if waits else found
 
     def _store(self) -> None:

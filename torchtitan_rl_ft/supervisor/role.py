@@ -17,7 +17,6 @@ from torchtitan_rl_ft.host.log_tail import last_lines
 from torchtitan_rl_ft.host.process import until_gone
 from torchtitan_rl_ft.liveness import clock, phase_file
 from torchtitan_rl_ft.liveness.device_claims import revoke_claims
-from torchtitan_rl_ft.plugins.call_log import died_in_call
 from torchtitan_rl_ft.run_folder import SAVE_STEPS_ENV, START_NUMBER_ENV, ProcessId, RunFolder
 from torchtitan_rl_ft.storage import pause
 from torchtitan_rl_ft.storage.errors import unless_storage_fails
@@ -384,9 +383,6 @@ class Role(SupervisedProcess):
         if not ending and self._doubts(returncode) and self.policy.standstill.doubts < MAX_CHANGES:
             self.policy.standstill.doubts += 1
             return ExitVerdict(Action.MOVE, DOUBT)
-        if not ending and job.limits.max_restarts > 0 and died_in_call(job.folder, process.id):
-            # Not charged to the budget: the next start finds the prompt and drops it.
-            return ExitVerdict(Action.RESTART, "it died in a reward or filter call")
         lacks_memory = not ending and job.limits.max_restarts > 0 and self._lacks_memory(returncode)
         if lacks_memory and (verdict := self._judge_memory(process, returncode)):
             return verdict

@@ -55,10 +55,19 @@ RETIRED: dict[str, str] = {
     "checkpoint.model_weights_only": "use checkpoint.last_save_model_only",
 }
 
+DELETED = {
+    "rl.max_reward_failures": (
+        'remove it. If the model makes your code fail, set environment.error_reward = "lowest"'
+    ),
+}
+"""This package's own keys that are gone."""
+
 
 def retired(path: str) -> str | None:
     """The error for a retired section or `section.key`, else None."""
     section = path.partition(".")[0]
+    if path in DELETED:
+        return f"{path} no longer exists: {DELETED[path]}"
     if section in RETIRED:
         return f"TorchTitan's [{section}] is not supported: {RETIRED[section]}"
     if path in RETIRED:

@@ -34,7 +34,7 @@ class WrongValue(ValueError):
 
 class ValueType(msgspec.Struct, frozen=True, omit_defaults=True):
     """One of bool, int, float, str (perhaps with choices), list of items, table, or any. A str
-    with an `item` also takes a list of such items."""
+    with an `item` also takes a list of such items, and a float with choices also those words."""
 
     base: str
     item: ValueType | None = None
@@ -64,7 +64,9 @@ class ValueType(msgspec.Struct, frozen=True, omit_defaults=True):
         raise TypeError(f"{annotation!r} cannot be a config value")
 
     def __str__(self) -> str:
-        if self.choices:
+        if self.choices and self.base == "float":
+            text = " or ".join(["float", *map(repr, self.choices)])
+        elif self.choices:
             text = "one of " + ", ".join(repr(c) for c in self.choices)
         elif self.base == "list":
             text = "list" if self.item is None or self.item.base == "any" else f"list[{self.item}]"
@@ -88,6 +90,8 @@ class ValueType(msgspec.Struct, frozen=True, omit_defaults=True):
                 if not math.isfinite(value):
                     raise WrongValue(f"expected a finite number, got {value}")
                 return float(value)
+            case "float" if isinstance(value, str) and self.choices:
+                return self._choice(value)
             case "bool" if isinstance(value, bool):
                 return value
             case "int" if isinstance(value, int) and not isinstance(value, bool):
@@ -116,6 +120,8 @@ class ValueType(msgspec.Struct, frozen=True, omit_defaults=True):
             case "bool":
                 if text.lower() in ("true", "false"):
                     return text.lower() == "true"
+            case "float" if text in self.choices:
+                return text
             case "int" | "float":
                 try:
                     number = int(text) if self.base == "int" else float(text)
@@ -176,6 +182,8 @@ def _of_union(args: tuple[Any, ...]) -> ValueType:
         parts = [float]
     if set(args) == {str, list[str]}:
         return ValueType("str", item=ValueType("str"))
+    if len(parts) == 2 and parts[0] is float and get_origin(parts[1]) is Literal:
+        return ValueType("float", choices=get_args(parts[1]), optional=type(None) in args)
     if len(parts) != 1:
         raise TypeError(f"a union of {parts} cannot be a config value")
     return msgspec.structs.replace(ValueType.of(parts[0]), optional=type(None) in args)

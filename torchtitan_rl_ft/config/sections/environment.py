@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Final, Literal
 
 from torchtitan_rl_ft.config.derived.plugin_spec import reward_specs, split_library
 from torchtitan_rl_ft.config.markers import (
@@ -16,6 +16,9 @@ from torchtitan_rl_ft.config.markers import (
     SHAPES_SCORES,
 )
 from torchtitan_rl_ft.config.ranges import NonNegativeInt, PositiveFloat, PositiveInt
+
+LOWEST: Final = "lowest"
+Penalty = float | Literal["lowest"]
 
 
 @dataclass(kw_only=True, slots=True)
@@ -55,22 +58,21 @@ class EnvironmentSection:
     """Maximum number of tool calls in one reply. Further calls are answered with an error."""
 
     timeout_s: Annotated[PositiveFloat, MUTABLE] = 300.0
-    """Seconds after which a call of the environment is killed, which ends its episode."""
+    """Seconds after which a call of the environment is killed, which counts as a failed call."""
 
     outage_timeout_s: Annotated[PositiveFloat, MUTABLE] = 1800.0
-    """Seconds for which samples wait while the service of the environment or of a reward is
-    unavailable. Then the job saves and ends, and a resume retries their prompts. Applies to every
-    job. Unless it is set, a job with an OpenEnv server waits at least timeout_s."""
+    """Seconds for which the job waits while calls of a reward or the environment fail and no new
+    sample is scored. Then it saves and ends, and a resume retries their prompts. Applies to every
+    job."""
 
-    error_reward: Annotated[float | None, SHAPES_SAMPLES, SHAPES_SCORES] = None
-    """The reward of a sample that made the environment or a reward function fail, or that reached
-    a limit without a reward. None: the lowest reward of its prompt group, and at most 0. Applies
-    to every job."""
+    error_reward: Annotated[Penalty | None, MUTABLE, SHAPES_SAMPLES, SHAPES_SCORES] = None
+    """The reward of a sample on which a reward or the environment fails repeatedly: a number, or
+    "lowest" for the lowest of its prompt group, and at most 0. An episode that reaches a limit
+    without a reward also gets it. Applies to every job. None: failed calls are tried again and get
+    no reward, and such an episode gets "lowest"."""
 
-    timeout_reward: Annotated[float | None, SHAPES_SAMPLES, SHAPES_SCORES] = None
-    """The reward of an episode in which a call of the environment timed out. None: the turns so far
-    are scored, or the episode gets error_reward if scoring needs the killed environment, or no
-    reward if the call was waiting for a service."""
+    timeout_reward: Annotated[Penalty | None, MUTABLE, SHAPES_SAMPLES, SHAPES_SCORES] = None
+    """Like error_reward, for a call that times out repeatedly. None: error_reward applies."""
 
     recovery: Annotated[Literal["auto", "replay", "resume", "abandon"], MUTABLE] = "auto"
     """What happens to an episode that loses its worker. "replay": repeat its calls on a new
@@ -80,6 +82,17 @@ class EnvironmentSection:
     replay_ignore: Annotated[str | list[str], MUTABLE, SHAPES_SAMPLES] = ""
     """A regular expression, or a list of them, for text that may differ when an episode is
     repeated, such as a timestamp. The episode keeps the text that the model saw first."""
+
+    def penalty_key(self, *, timed_out: bool) -> str:
+        """The name of the key whose reward a failed call gets. Empty if the user has set none."""
+        if timed_out and self.timeout_reward is not None:
+            return "timeout_reward"
+        return "error_reward" if self.error_reward is not None else ""
+
+    def penalty(self, *, timed_out: bool) -> Penalty | None:
+        """The value of that key."""
+        key = self.penalty_key(timed_out=timed_out)
+        return getattr(self, key) if key else None
 
     @property
     def key(self) -> str:

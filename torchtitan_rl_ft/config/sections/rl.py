@@ -213,25 +213,20 @@ class RLSection:
     gradient (docs/reference/rewards.md#the-reference-check)."""
 
     reward_timeout_s: Annotated[PositiveFloat, MUTABLE] = 30.0
-    """Seconds after which a reward call in a worker process is killed. A response on which that
-    repeats gets environment.error_reward. The wait for a judge does not count."""
+    """Seconds that a reward may take for each response of a call. A call that takes longer is
+    killed and tried again. The wait for a judge does not count."""
 
     reward_workers: Annotated[NonNegativeInt, MUTABLE] = 0
-    """Worker processes for each file of rewards. 0: one per core, from 2 to 8."""
+    """Worker processes that call your rewards at the same time. 0: one, so that no calls overlap,
+    and for the built-in rewards one per core, up to 8."""
 
     reward_concurrency: Annotated[NonNegativeInt, MUTABLE] = 0
-    """Maximum number of calls of each reward that run at once. Only calls of an async function can
-    share a worker. 0: 256, or reward_workers if that is more, but one per worker if the job sees
-    that calls would overwrite each other's variables."""
+    """Maximum number of calls of each of your rewards that run at once. Calls of an async function
+    share the workers to reach it. 0: one call in each worker."""
 
     isolate_rewards: Annotated[bool, MUTABLE] = False
-    """Give every reward and the filter worker processes of its own, so that a crash does not
-    restart the rollout role. They then share no state with each other or with the data source."""
-
-    max_reward_failures: Annotated[NonNegativeInt, MUTABLE] = 8
-    """Stop the job when a reward or the filter fails on this many prompts before its first success.
-    With fewer than 8 samples per prompt, the default rises to cover 64 samples. 0: only
-    max_dropped_batches applies."""
+    """Give each reward and the filter worker processes of its own. They then run at the same time,
+    and share no variables with each other or with the data source."""
 
     filter: Annotated[str, PLUGIN, SHAPES_SAMPLES] = ""
     """Function that decides which rewarded prompt groups to drop, as module:name or file.py:name
@@ -286,8 +281,7 @@ class RLSection:
     advantages of their prompt group."""
 
     max_prompt_failures: PositiveInt = 3
-    """Attempts to generate or filter the samples of a prompt before it is dropped, and to score a
-    response before it gets environment.error_reward."""
+    """Attempts to generate the samples of a prompt before it is dropped."""
 
     warn_silent_s: PositiveFloat = 60.0
     """Warn, with the reason, when prompts are in flight but no prompt group is accepted for this

@@ -30,9 +30,8 @@ from torchtitan_rl_ft.environments.masking import Mask
 from torchtitan_rl_ft.environments.openai_format import MODEL, Answer
 from torchtitan_rl_ft.environments.protocol import Environment, Message, Tool, warn
 from torchtitan_rl_ft.environments.results import BadResult
-from torchtitan_rl_ft.plugins.connections import disconnected
-from torchtitan_rl_ft.plugins.loading import describe_error, find
-from torchtitan_rl_ft.plugins.network import current_contact
+from torchtitan_rl_ft.plugins.failures import always_waits, describe_error, wrapped
+from torchtitan_rl_ft.plugins.loading import find
 
 GIVEN = ("base_url", "api_key", "model", "messages", "row", "seed", "options")
 STOP_S = 10.0
@@ -148,7 +147,7 @@ class AgentEnvironment(Asking):
         run.exchanges.wait_for_client(SCORING_SHARE * self.timeout_s)
         if not run.ended.is_set():
             raise ModelError("the agent did not stop when its episode reached a limit")
-        run.check()
+        run.check(at_limit=True)
         return run.reward
 
     def close(self) -> None:
@@ -207,6 +206,15 @@ def _split_calls(reply: Message, parallel: bool) -> tuple[list[Any], dict[int, M
     return valid, errors
 
 
+def _is_refusal(error: BaseException) -> bool:
+    """Whether a client reports the status with which the endpoint ends an episode at a limit."""
+    for each in wrapped(error):
+        for owner in (each, getattr(each, "response", None)):
+            if any(getattr(owner, name, None) == 400 for name in ("status_code", "status")):
+                return True
+    return False
+
+
 class _Thread:
     """One for all episodes of a worker, because SQLite connections and DSPy's settings belong to
     the thread that made them. An executor would wait at exit for an agent that does not stop."""
@@ -234,9 +242,9 @@ class _Run:
         self.ended = threading.Event()
         self._task: asyncio.Future[Any] | None = None
 
-    def check(self) -> None:
-        """Once the agent has ended: raises ModelError if the model made it fail, and any other
-        error if the episode must be played again."""
+    def check(self, *, at_limit: bool = False) -> None:
+        """Raise the error with which the agent has ended, if any. At a limit, the endpoint's
+        refusal makes an agent raise, which is a ModelError."""
         error = self.error
         if self.exchanges.timed_out:
             raise Unsupported(
@@ -244,9 +252,8 @@ class _Run:
             ) from error
         if error is None:
             return
-        by_service = disconnected(error) or current_contact().failed
-        in_doubt = by_service or isinstance(error, BadResult | TimeoutError)
-        if self.exchanges.delivered and not in_doubt:
+        in_doubt = always_waits(error) and not _is_refusal(error)
+        if at_limit and not (in_doubt or isinstance(error, BadResult | TimeoutError)):
             text = describe_error(error).encode(errors="replace").decode()  # it may quote a reply
             raise ModelError(f"the agent raised {text}") from error
         if isinstance(error, Exception):

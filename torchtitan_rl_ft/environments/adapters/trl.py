@@ -14,7 +14,7 @@ from torchtitan_rl_ft.environments.protocol import Environment, Message, Tool
 from torchtitan_rl_ft.environments.schemas import CALL_ID, bound_keywords, json_schema
 from torchtitan_rl_ft.plugins import loading
 from torchtitan_rl_ft.plugins.awaiting import awaited
-from torchtitan_rl_ft.plugins.workers.child import failure
+from torchtitan_rl_ft.plugins.failures import always_waits, failure
 
 SNAPSHOT_METHODS = ("state_dict", "load_state_dict")
 NOT_TOOLS = ("reset", "get_reward", *SNAPSHOT_METHODS)
@@ -177,9 +177,9 @@ class ToolEnvironment:
             return _BadCall(f"{name}() got an unexpected keyword argument {min(bound)!r}")
         try:
             return tool.function(**arguments | ({CALL_ID: call["id"]} if tool.wants_id else {}))
-        except ConnectionError:
-            raise
         except Exception as e:  # the user's code
+            if always_waits(e):
+                raise
             entered = e.__traceback__ and e.__traceback__.tb_next
             return e if entered else _BadCall(str(e))
 
@@ -196,9 +196,9 @@ async def _gather(outcomes: list[Any]) -> list[Any]:
     async def finish(outcome: Any) -> Any:
         try:
             return await outcome if inspect.isawaitable(outcome) else outcome
-        except ConnectionError:
-            raise
         except Exception as e:  # the user's code
+            if always_waits(e):
+                raise
             return e
 
     return await asyncio.gather(*map(finish, outcomes))

@@ -157,8 +157,8 @@ def _task(tasks: dict[str, list[Any]], row: dict[str, Any]) -> Any:
 
 
 class _Recorded(BadResult):
-    """A killed harness or a slow engine can cause it too. So it loses the instance, and is the
-    model's failure only if it repeats."""
+    """A killed harness or a slow engine can cause it too. So it is a failed call, and not a
+    reward of 0."""
 
     def __init__(self, text: str) -> None:
         Exception.__init__(self, text)

@@ -52,7 +52,6 @@ from torchtitan_rl_ft.journal.checkpoints import finder, mark_downloaded
 from torchtitan_rl_ft.journal.errors import JournalError
 from torchtitan_rl_ft.journal.protocol import CheckpointRef
 from torchtitan_rl_ft.journal.stored_run import FILE_NAME
-from torchtitan_rl_ft.plugins.call_log import plugins_folder
 from torchtitan_rl_ft.reports.liveness import SUPERVISOR
 from torchtitan_rl_ft.rollout.episode_state import abandoning
 from torchtitan_rl_ft.run_folder import RunFolder
@@ -253,7 +252,7 @@ class Download:
         """An outdated folder may have the only copy of something, so nothing is deleted."""
         run = self._run
         outdated = [
-            *(run.journal, *in_the_way, *logs_of(run), plugins_folder(run)),
+            *(run.journal, *in_the_way, *logs_of(run), run.plugins),
             *(run.responses, run.latest_evaluation, run.evaluation(0).parent),
             *(f.path for f in step_files(self._job, sealed=0) if f.kind.startswith("export")),
         ]

@@ -23,7 +23,6 @@ from torchtitan_rl_ft.liveness import error_record
 from torchtitan_rl_ft.models.hub import RECORD_FILE
 from torchtitan_rl_ft.planning import memory_changes
 from torchtitan_rl_ft.plugins import settings
-from torchtitan_rl_ft.plugins.call_log import plugins_folder
 from torchtitan_rl_ft.rollout.evaluation import series
 from torchtitan_rl_ft.run_folder import RunFolder
 from torchtitan_rl_ft.serving.policy.versions import VERSIONS_FILE, VersionStore
@@ -48,7 +47,7 @@ def files_to_copy(
         *(run.model, converted_folder(job), metadata_folder(job)),
         *(run.journal / name for name in (FILE_NAME, f"{FILE_NAME}-wal", "resume.json")),
         *target.batch_files,
-        *(run.weights / VERSIONS_FILE, plugins_folder(run) / "history.json"),
+        *(run.weights / VERSIONS_FILE, run.plugin_history),
         *logs_of(run),
         *(
             file

@@ -16,7 +16,6 @@ from torchtitan_rl_ft.events.jsonl import parse_object
 from torchtitan_rl_ft.export import adapters
 from torchtitan_rl_ft.export.writer import read_record
 from torchtitan_rl_ft.files import finish_replacing, fsync_dir, hidden_by_a_kill, if_offered
-from torchtitan_rl_ft.plugins.call_log import plugins_folder
 from torchtitan_rl_ft.reports.responses import STEP_FILE
 from torchtitan_rl_ft.run_folder import RunFolder
 from torchtitan_rl_ft.storage.listing import glob
@@ -84,7 +83,7 @@ def _numbered(job: Resolved) -> list[tuple[str, Path, str]]:
 def remove_after(job: Resolved, step: int, sealed: int) -> None:
     """Raises OSError."""
     run = job.run_folder
-    folders = {run.path, plugins_folder(run), *(folder for _, folder, _ in _numbered(job))}
+    folders = {run.path, run.plugins, *(folder for _, folder, _ in _numbered(job))}
     for folder in folders:
         if (folder / TRASH).exists():
             shutil.rmtree(folder / TRASH)

@@ -13,7 +13,6 @@ from typing import Any
 
 from torchtitan_rl_ft.concurrency.tasks import in_background
 from torchtitan_rl_ft.liveness.stall_limit import stall_limit
-from torchtitan_rl_ft.plugins.network import Contact
 from torchtitan_rl_ft.plugins.time_limit import call_limit
 from torchtitan_rl_ft.plugins.workers.child import MAX_ANSWER_BYTES
 
@@ -23,11 +22,6 @@ LAST_LOOK_S = 0.05
 
 class WorkerTimeout(Exception):
     """No answer in time."""
-
-    def __init__(self, message: str, contact: Contact | None = None) -> None:
-        super().__init__(message)
-        self.contact = contact or Contact()
-        """What the call had met on the network until then."""
 
 
 class Channel:
@@ -44,7 +38,6 @@ class Channel:
         self._reader, self._writer, self._warn = reader, writer, warn
         self._waiting: deque[asyncio.Future[Any]] = deque()
         self._pending: dict[int, asyncio.Future[Any]] = {}
-        self._so_far: dict[int | None, Any] = {}  # each call's last report of its traffic, by id
         self._delivery: asyncio.Task[None] | None = None
 
     @classmethod
@@ -60,9 +53,7 @@ class Channel:
         """
         if request is not None:
             self._writer.write(json.dumps(request, default=array.tolist).encode() + b"\n")
-        self._so_far.pop(None, None)
-        call_id = request.get("id") if isinstance(request, dict) else None
-        return await self._wait(self._expect(), timeout_s, call_id)
+        return await self._wait(self._expect(), timeout_s)
 
     def expect_result(self, call_id: int) -> None:
         """Call this before sending a request with that id, and `forget` afterwards."""
@@ -70,19 +61,12 @@ class Channel:
 
     async def result(self, call_id: int, timeout_s: float) -> Any:
         """The second answer to a request. Raises as `ask` does."""
-        return await self._wait(self._pending[call_id], timeout_s, call_id)
-
-    def contact(self, call_id: int | None) -> Contact:
-        """What a call without an answer has met on the network so far."""
-        return Contact.of(self._so_far.get(call_id, {}))
+        return await self._wait(self._pending[call_id], timeout_s)
 
     def forget(self, call_id: int) -> None:
         self._pending.pop(call_id).cancel()
-        self._so_far.pop(call_id, None)
 
-    async def _wait(
-        self, answer: asyncio.Future[Any], timeout_s: float, call_id: int | None
-    ) -> Any:
+    async def _wait(self, answer: asyncio.Future[Any], timeout_s: float) -> Any:
         unsent = self._writer.transport.get_write_buffer_size
         try:
             with contextlib.suppress(TimeoutError):
@@ -94,8 +78,7 @@ class Channel:
             if not answer.done():
                 await asyncio.wait([answer], timeout=LAST_LOOK_S)
             if not answer.done():
-                contact = self.contact(call_id).at_timeout()
-                raise WorkerTimeout(f"no answer within {timeout_s:g} s", contact)
+                raise WorkerTimeout(f"no answer within {timeout_s:g} s")
             return answer.result()
         finally:
             answer.cancel()  # also keeps asyncio from logging an error that nobody has read
@@ -127,9 +110,6 @@ class Channel:
         try:
             while self._waiting or self._pending:
                 answer = json.loads(await self._reader.readuntil())
-                if isinstance(answer, dict) and "so_far" in answer:
-                    self._so_far[answer["so_far"]] = answer
-                    continue
                 if self._warn is not None:
                     for text in answer.pop("warnings", ()):
                         self._warn(text)

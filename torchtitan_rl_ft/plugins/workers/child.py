@@ -8,17 +8,10 @@ from __future__ import annotations
 import contextlib
 import json
 import os
-import threading
-import traceback
 from collections.abc import Callable
 from typing import Any
 
-from torchtitan_rl_ft.plugins.connections import disconnected, http_status
-from torchtitan_rl_ft.plugins.loading import describe_error
-from torchtitan_rl_ft.plugins.network import Contact, Trace, current_contact
-
 MAX_ANSWER_BYTES = 64 << 20
-MAX_ERROR_CHARS = 500
 _READ_BYTES = 1 << 16
 
 Json = dict[str, Any]
@@ -33,7 +26,6 @@ class ParentChannel:
     ) -> None:
         self._requests, self._answers, self._idle = requests, answers, idle
         self._unread = bytearray()
-        self._writing = threading.RLock()  # the user's threads report their traffic
 
     def serve(
         self,
@@ -73,26 +65,5 @@ class ParentChannel:
             error = f"its result or snapshot exceeds {MAX_ANSWER_BYTES >> 20} MiB"
             self.send({"error": error}, **header)
             return
-        with self._writing:
-            while line:
-                line = line[os.write(self._answers, line) :]
-
-    def trace(self, call_id: int | None = None) -> Trace:
-        """For one request. The parent learns of each change, in case the call then hangs."""
-
-        def tell(contact: Contact) -> None:
-            with contextlib.suppress(OSError):  # a step may outlive its parent
-                self.send({"contact": vars(contact)}, so_far=call_id)
-
-        return Trace(tell)
-
-
-def failure(error: BaseException) -> Json:
-    """The answer to a call that raised. `Contact.of` reads the evidence in it."""
-    return {
-        "error": f"raised {describe_error(error)}"[:MAX_ERROR_CHARS],
-        "traceback": "".join(traceback.format_exception(error))[-20 * MAX_ERROR_CHARS :],
-        "disconnected": disconnected(error),
-        "status": http_status(error),
-        "contact": vars(current_contact()),
-    }
+        while line:
+            line = line[os.write(self._answers, line) :]

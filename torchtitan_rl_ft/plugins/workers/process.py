@@ -12,7 +12,7 @@ from typing import Any
 from torchtitan_rl_ft.concurrency.tasks import in_background
 from torchtitan_rl_ft.exit_codes import transient_if, was_killed
 from torchtitan_rl_ft.host import process
-from torchtitan_rl_ft.plugins.network import Contact
+from torchtitan_rl_ft.plugins.failures import Failure
 from torchtitan_rl_ft.plugins.stacks import DUMP_SIGNAL
 from torchtitan_rl_ft.plugins.workers.channel import Channel, WorkerTimeout
 from torchtitan_rl_ft.run_folder import ProcessId
@@ -27,22 +27,21 @@ EXIT_GRACE_S = 2.0
 class WorkerDied(Exception):
     """The worker ended instead of answering."""
 
-    def __init__(self, message: str = "", contact: Contact | None = None) -> None:
-        super().__init__(message)
-        self.contact = contact or Contact()
-        """What the call had met on the network until then."""
-
 
 class CallCancelled(WorkerTimeout):
     """A late call was cancelled, and its worker goes on with the others."""
 
     def __init__(self, timeout: WorkerTimeout, stalled_s: float) -> None:
-        super().__init__(str(timeout), timeout.contact)
+        super().__init__(str(timeout))
         self.stalled_s = stalled_s
 
 
 class WorkerRefused(WorkerDied):
-    """The worker cannot work. The message says why."""
+    """The worker cannot work, or its call has raised. `answer` is its message with `"error"`."""
+
+    def __init__(self, answer: Mapping[str, Any]) -> None:
+        super().__init__(transient_if(answer.get("transient"), answer["error"]))
+        self.failure = Failure.of(answer)
 
 
 class StackLog:
@@ -100,8 +99,7 @@ class Worker:
             await self._once(self._kill_late)
             raise
         except (EOFError, OSError) as e:
-            call_id = request.get("id") if isinstance(request, dict) else None
-            raise await self._death(call_id) from e
+            raise await self._death() from e
         self._unanswered -= 1
         return answer
 
@@ -123,13 +121,13 @@ class Worker:
                 answer = await self.ask({"cancel": call_id}, EXIT_GRACE_S)
                 raise CallCancelled(e, answer.get("stalled_s", timeout_s)) from e
             except (EOFError, OSError) as e:
-                raise await self._death(call_id) from e
+                raise await self._death() from e
         finally:
             self._channel.forget(call_id)
 
-    async def _death(self, call_id: int | None) -> WorkerDied:
+    async def _death(self) -> WorkerDied:
         await self._once(self.stop)  # its subprocesses must not run beside a recovery
-        return died(self._exit.result() if self.ended else None, self._channel.contact(call_id))
+        return died(self._exit.result() if self.ended else None)
 
     async def _kill_late(self) -> None:
         children = await asyncio.to_thread(process.descendants, self.id)
@@ -152,9 +150,9 @@ class Worker:
             await kill([self])
 
 
-def died(returncode: int | None, contact: Contact | None = None) -> WorkerDied:
+def died(returncode: int | None) -> WorkerDied:
     how = "" if returncode is None else f" ({process.describe(returncode)})"
-    return WorkerDied(transient_if(was_killed(returncode), f"its process ended{how}"), contact)
+    return WorkerDied(transient_if(was_killed(returncode), f"its process ended{how}"))
 
 
 async def kill(workers: Collection[Worker], others: Collection[ProcessId] = ()) -> None:

@@ -47,7 +47,8 @@ def warnings(job: CheckedJob) -> Iterator[str]:
             yield job.broken(rule, TOOLS)
     elif not section.key:
         for key in EnvironmentSection.__dataclass_fields__:
-            path, used = f"environment.{key}", key in ("tools", "error_reward", "outage_timeout_s")
+            path = f"environment.{key}"
+            used = key in ("tools", "error_reward", "timeout_reward", "outage_timeout_s")
             if not used and resolved.get(path) != getattr(default, key):
                 yield (
                     f"{path} ({resolved.origins[path]}) has no effect without {TOOLS}, factory or "

@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-import asyncio
 import itertools
 import math
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
+from torchtitan_rl_ft.concurrency.tasks import all_or_none
 from torchtitan_rl_ft.config.derived.evaluation import Sampling
 from torchtitan_rl_ft.config.sections import Sections
-from torchtitan_rl_ft.journal.drop_kinds import ENVIRONMENT
+from torchtitan_rl_ft.config.sections.environment import LOWEST
+from torchtitan_rl_ft.plugins.retries import CallsKeepFailing
 from torchtitan_rl_ft.rewards.scores import RewardLog
 from torchtitan_rl_ft.rollout.episode import GroupDropped
 from torchtitan_rl_ft.rollout.evaluation.sets import EvaluationSet
@@ -34,13 +35,13 @@ class Answer:
     reward: float | None = None
     log: RewardLog = field(default_factory=dict)
     failed: str = ""
-    """Why its generation, episode or reward function failed."""
+    """The error of its generation, environment or reward that has left it without a reward."""
 
     blamed: bool = False
     """It has the error reward, and is wrong."""
 
     at_floor: bool = False
-    """That reward is the default. An answer may have no group, so it gets the series' lowest."""
+    """That reward is "lowest". An answer may have no group, so it gets the series' lowest."""
 
     tokens: int = 0
     """Those that the model sampled, in all turns."""
@@ -74,17 +75,21 @@ async def sample_answers(
         for group in groups:
             evaluated = Evaluated(version_number, sampling, group[0].eval_set, group[0].sample)
             await _fill(group, rollout, f"eval-{version_number}-{next(numbers)}", evaluated, probes)
-            for answer in group:
-                answer.at_floor = answer.blamed and config.environment.error_reward is None
-                if answer.at_floor and answer.transcript:
-                    answer.failed = answer.failed or answer.transcript.error
             answers.extend(group)
             on_progress(len(answers))
 
-    # A greedy request changes what SGLang draws for the seeds in its batch.
-    for sampling in dict.fromkeys(each.sampling for each in sets):
-        groups, workers = groups_of(sampling), range(max_groups)
-        await asyncio.gather(*(work(groups, sampling) for _ in workers))
+    samplings = dict.fromkeys(each.sampling for each in sets)
+    rollout.begin_evaluation()
+    try:
+        # A greedy request changes what SGLang draws for the seeds in its batch.
+        for sampling in samplings:
+            groups = groups_of(sampling)
+            await all_or_none(work(groups, sampling) for _ in range(max_groups))
+    except CallsKeepFailing as e:
+        done = {(answer.eval_set, answer.number, answer.sample) for answer in answers}
+        for group in itertools.chain(*map(groups_of, samplings)):
+            left = (a for a in group if (a.eval_set, a.number, a.sample) not in done)
+            answers.extend(replace(answer, failed=str(e)) for answer in left)
     return answers
 
 
@@ -98,6 +103,7 @@ async def _fill(
     partial = PartialGroup(len(answers))
     try:
         group = await rollout.run(name, answers[0].prompt, partial, evaluated=evaluated)
+        failures = [episode.failure for episode in partial.episodes]
     except GroupDropped as e:
         for answer in answers:
             answer.failed = str(e)
@@ -106,6 +112,7 @@ async def _fill(
         for episode in partial.episodes:
             answers[episode.index].transcript = episode.transcript
             answers[episode.index].blamed = episode.blamed
+            answers[episode.index].at_floor = episode.penalty == LOWEST
             probes.add(episode, evaluated.sampling)
         partial.close()
     for i, sample in zip(group.episode_of, group.samples, strict=True):
@@ -115,7 +122,5 @@ async def _fill(
         answer.truncated = group.samples[group.episode_of.index(i)].finish_reason == "length"
         if math.isfinite(group.rewards[i]):
             answer.reward = group.rewards[i]
-        if any(sum(values) for key, values in answer.log.items() if key.endswith("/failed")):
-            answer.failed = "a reward function failed"
-        elif answer.reward is None and answer.transcript and not answer.log:
-            answer.failed = f"{ENVIRONMENT} failed: {answer.transcript.error}"
+        else:
+            answer.failed = failures[i]

@@ -22,7 +22,6 @@ from torchtitan_rl_ft.config.schema.keys import load_schema
 from torchtitan_rl_ft.events import evaluation_file
 from torchtitan_rl_ft.files import write_atomic
 from torchtitan_rl_ft.plugins import kept_code, loading, sources
-from torchtitan_rl_ft.plugins.call_log import plugins_folder
 from torchtitan_rl_ft.plugins.protocols import Prompt
 from torchtitan_rl_ft.plugins.typed_json import UnsupportedValue, plain
 from torchtitan_rl_ft.rewards import judge
@@ -90,7 +89,7 @@ def close_unlisted_series(earlier: Resolved, resolved: Resolved) -> None:
     if (run.path / FILE).exists() or not run.latest_evaluation.exists():
         return
     specs = reward_specs(rl.reward)
-    code = _read(plugins_folder(run) / "history.json").get("fingerprint")
+    code = _read(run.plugin_history).get("fingerprint")
     edited = code not in (None, loading.fingerprint([*specs, rl.filter]))
     users_own = any(not loading.is_built_in(PluginSpec.parse(spec)) for spec in specs)
     if (edited and users_own) or _scoring(earlier) != _scoring(resolved):

@@ -1,0 +1,111 @@
+"""Scores a prompt group with the rewards that share their workers, and repeats failed calls.
+
+One *try* calls all of those functions in their listed order, so a function may use what an earlier
+one has left, also in a retry. A try covers one response, or the whole group if any of the functions
+takes a group. plugins/retries.py decides what follows a failed try.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from typing import Any
+
+from torchtitan_rl_ft.concurrency.tasks import all_or_none
+from torchtitan_rl_ft.plugins.controls import Control
+from torchtitan_rl_ft.plugins.failures import Failure
+from torchtitan_rl_ft.plugins.protocols import Prompt, Response
+from torchtitan_rl_ft.plugins.retries import Retries, Tries, Verdict
+from torchtitan_rl_ft.rewards.functions import Failed, RewardWorkers
+from torchtitan_rl_ft.rewards.scores import Score
+
+Scores = dict[int, dict[str, Score]]
+"""By the position of a response in its group, and by spec. A failed response has only the score of
+the function that has failed."""
+
+
+class RewardSet:
+    """The rewards of one pool of workers."""
+
+    def __init__(self, workers: RewardWorkers) -> None:
+        self.workers = workers
+        self.control = Control(self._repeat)
+
+    async def scores(
+        self, prompt: Prompt, responses: dict[int, Response], retries: Retries | None
+    ) -> Scores:
+        """Score the responses, which are given by their position. Without `retries`, a failure is
+        final. Raises CallsKeepFailing."""
+        parts = [responses] if self.workers.batched else [{i: r} for i, r in responses.items()]
+        found = await all_or_none(self._settle(prompt, dict(part), retries) for part in parts)
+        return {i: scores for part in found for i, scores in part.items()}
+
+    async def _settle(
+        self, prompt: Prompt, left: dict[int, Response], retries: Retries | None
+    ) -> Scores:
+        """Score responses together. Once some are given up, the others are scored together again,
+        because the function may compare them."""
+        found: Scores = {}
+        while left:
+            found |= await self._until_verdict(prompt, left, retries)
+            left = {i: response for i, response in left.items() if i not in found}
+        return found
+
+    async def _until_verdict(
+        self, prompt: Prompt, responses: dict[int, Response], retries: Retries | None
+    ) -> Scores:
+        """Return the scores of all responses, or else the errors of those that are given up."""
+        result = await self._try(prompt, responses)
+        if isinstance(result, Failed) and retries is None:
+            return {i: {result.spec: Score(error=result.failure.error)} for i in responses}
+        if isinstance(result, Failed):
+            assert retries is not None
+            tries = Tries(retries, f"rl.reward = {result.spec!r}", self.control)
+            with contextlib.closing(tries):
+                suspects = list(responses)
+                while isinstance(result, Failed):
+                    failure = result.failure
+                    if len(responses) > 1:
+                        alone = await self._failing_alone(prompt, responses, suspects, failure)
+                        suspects = alone or list(responses)
+                    verdict = await tries.failed(failure, suspects)
+                    if verdict is not Verdict.RETRY:
+                        score = Score(error=failure.error, penalty=tries.penalty)
+                        return {i: {result.spec: score} for i in suspects}
+                    if tries.wants_fresh_worker:
+                        await self.workers.replace(failure.worker)
+                    result = await self._try(prompt, responses)
+        if retries is not None:
+            retries.waits.advanced()
+            best = max(
+                sum(s.value or 0.0 for s in each) for each in zip(*result.values(), strict=True)
+            )
+            self.control.offer(lambda: _to_json(prompt, responses), best)
+        return {i: {spec: result[spec][n] for spec in result} for n, i in enumerate(responses)}
+
+    async def _failing_alone(
+        self, prompt: Prompt, responses: dict[int, Response], suspects: list[int], failure: Failure
+    ) -> list[int]:
+        """Return the suspects that fail alone as their group has, so that the others need not be
+        given up with them. The scores of these calls are not used."""
+        if failure.blameless:  # more calls would only add to the load of a failing service
+            return []
+        found = []
+        for i in suspects:
+            result = await self._try(prompt, {i: responses[i]})
+            alone = result.failure if isinstance(result, Failed) else None
+            if alone and not alone.blameless and alone.timed_out == failure.timed_out:
+                found.append(i)
+        return found
+
+    async def _try(
+        self, prompt: Prompt, responses: dict[int, Response]
+    ) -> dict[str, list[Score]] | Failed:
+        return await self.workers.call(prompt, list(responses.values()), list(responses))
+
+    async def _repeat(self, call: dict[str, Any]) -> bool:
+        responses = {i: Response(**fields) for i, fields in call["responses"]}
+        return not isinstance(await self._try(Prompt.from_json(call["prompt"]), responses), Failed)
+
+
+def _to_json(prompt: Prompt, responses: dict[int, Response]) -> dict[str, Any]:
+    return {"prompt": prompt.to_json(), "responses": [(i, vars(r)) for i, r in responses.items()]}
