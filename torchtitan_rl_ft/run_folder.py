@@ -21,7 +21,7 @@ Layout (`job.dump_folder` is the run folder itself):
     profiles/              traces of profilers, step_N/ (observability.profile_steps)
     phases/                each rank's phase (see liveness/phase_file.py), and learned limits
     stuck/                 processes that SIGKILL has not ended (supervisor/stuck.py)
-    plugins/               reward and filter calls in progress, and quarantined prompts
+    plugins/               samples lost to failed calls, and calls that have worked
     roles/<name>.json      address, pid and start time of each role that is up
     chaos.json             faults that were injected on purpose (chaos-command-*: by the command)
     chaos/                 working files of the fault injector

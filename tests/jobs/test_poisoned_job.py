@@ -6,7 +6,6 @@ from pathlib import Path
 import pytest
 from job_run import Job
 
-from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host import process
 
@@ -15,6 +14,7 @@ pytestmark = [pytest.mark.extended, pytest.mark.timeout(400)]
 KEYS = (
     *("--rollout.engines", "1", "--fault_tolerance.replica_groups", "1"),
     *("--rl.data_source", "poison_plugins:TenPrompts", "--training.steps", "4"),
+    *("--rl.groups_per_step", "4", "--rl.samples_per_prompt", "4"),
 )
 
 
@@ -25,39 +25,41 @@ def job(tmp_path):
         yield job
 
 
-def test_poison_prompts_are_dropped_by_name_and_the_job_completes(job, tmp_path):
-    reward = {"00>": "awaits_kill", "04>": "exits", "05>": "backtracks", "12>": "exits_in_c"}
-    job.env["POISON"] = json.dumps({"reward": reward, "filter": {"07>": "segfaults"}})
+def test_a_prompt_that_crashes_its_reward_is_given_up_and_the_job_completes(job, tmp_path):
+    """Rollout is killed in a call of the reward. The bad prompt is drawn only once."""
+    job.env["POISON"] = json.dumps({"reward": {"00>": "awaits_kill", "07>": "segfaults"}})
     (tmp_path / "hold").touch()
-    job.start(
-        *KEYS,
-        *("--rl.reward", "poison_plugins:reward", "--rl.filter", "poison_plugins:keep"),
-        *("--rollout.request_timeout_s", "8"),
-    )
+    job.start(*KEYS, "--rl.reward", "poison_plugins:reward", "--rl.eval_prompts", "0")
     job.wait_for(lambda: list(tmp_path.glob("held-*")), "a call of the reward")
     process.kill(job.process_of("rollout"))
 
     assert job.end(timeout_s=240) == ExitCode.DONE, job.story()
     job.assert_whole()
-    assert job.step() == 4 and not job.audit().problems
-    drops = [event.cause for event in job.events(Kind.DROP)]
-    assert len(drops) == 6, drops  # three prompts in two epochs
-    for text, frame in {"04>": "exits", "05>": "backtracks", "07>": "segfaults"}.items():
-        assert sum(f"prompt {text!r}" in why and f" in {frame} <- " in why for why in drops) == 2
-        assert f"prompt {text!r}" in job.out() + job.err()
-    answers = json.loads(job.folder.latest_evaluation.read_text())["answers"]
-    assert [answer["prompt"] for answer in answers if "failed" in answer] == ["12>"]
-    assert job.attempts("trainer-0") == 1
+    assert job.step() == 4 and not job.audit().problems and not job.audit().dropped
+    lost = [(row["error_reward/fraction"], row["reward/missing"]) for row in job.metrics()]
+    assert lost == [(0, 0), (0, 4), (0, 0), (0, 0)]
+    (summary,) = [line for line in job.out().splitlines() if line.lstrip().startswith("unscored")]
+    assert "4 " in summary and "SIGSEGV" in job.out()
+    assert (job.attempts("rollout"), job.attempts("trainer-0")) == (2, 1)
     assert job.left(within_s=10) == []
 
 
 def test_a_reward_that_always_fails_stops_the_job_with_one_error(job):
     job.env["POISON"] = json.dumps({"reward": {"*": "raises"}})
-    job.start(*KEYS, "--rl.reward", "poison_plugins:reward", "--rl.isolate_rewards", "true")
+    job.start(*KEYS, "--rl.reward", "poison_plugins:reward", "--environment.outage_timeout_s", "5")
 
     assert job.end() == ExitCode.CONFIG, job.story()
     (error,) = job.error_lines()
-    assert "rl.reward = 'poison_plugins:reward' failed on 16 prompts in a row" in error
+    assert "rl.reward = 'poison_plugins:reward' failed on prompt" in error
     assert "KeyError: 'label' (poison_plugins.py:" in error
-    assert job.step() == 3 and job.attempts("rollout") == 1
+    assert 'raise KeyError("label")' in job.err() and "environment.error_reward" in job.err()
+    assert job.step() == 0 and job.attempts("rollout") == 1
     assert job.left(within_s=10) == []
+
+
+def test_a_filter_that_ends_the_rollout_process_does_not_complete_the_job(job):
+    job.env["POISON"] = json.dumps({"filter": {"05>": "exits"}})
+    job.start(*KEYS, "--rl.filter", "poison_plugins:keep", "--recovery.role_max_restarts", "1")
+
+    assert job.end(timeout_s=240) == ExitCode.FAILED, job.story()
+    assert job.step() < 4 and job.left(within_s=10) == []

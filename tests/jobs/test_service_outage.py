@@ -2,6 +2,7 @@
 
 import itertools
 import json
+import shutil
 import threading
 import time
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -10,6 +11,8 @@ import pytest
 from job_run import Job
 from local_service import Service as LocalService
 from weight_distance import load_weights, share_of_update
+
+from torchtitan_rl_ft.host import process
 
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(400)]
 
@@ -72,22 +75,21 @@ def test_an_outage_and_a_rate_limit_cost_no_sample_and_repeat_no_finished_call(t
         finally:
             server.shutdown()
         job.assert_whole()
-        assert "fault: service of environment.factory: it has been unavailable" in job.out()
+        assert "fault: calls of environment.factory" in job.out()
         assert len(runs) == STEPS * EPISODES and not job.audit().dropped
         lost = [(row["error_reward/fraction"], row["reward/missing"]) for row in job.metrics()]
         assert lost == [(0, 0)] * STEPS and job.attempts("rollout") == 1
 
 
 JUDGED = """
-import requests
-
-session = requests.Session()
-session.trust_env = False
+import json
+import subprocess
 
 def graded(prompt, response):
     if sum(response.token_ids) % 4 == 0:  # a malformed answer does not reach the judge
         return 0.1
-    return session.get(f"{URL}/{sum(response.token_ids)}", verify=CERTIFICATE).json()["score"]
+    curl = ["curl", "-fsS", "--noproxy", "*", "--cacert", CERTIFICATE]
+    return json.loads(subprocess.check_output([*curl, f"{URL}/{sum(response.token_ids)}"]))["score"]
 """
 JUDGED_JOB = (
     *("--rl.reward=task.py:graded", "--training.steps=5", "--rl.eval_prompts=0", "--rl.mode=sync"),
@@ -96,9 +98,10 @@ JUDGED_JOB = (
 )
 
 
+@pytest.mark.skipif(not shutil.which("curl"), reason="needs curl")
 @pytest.mark.timeout(900)
-def test_a_judge_that_answers_500_leaves_no_trace_in_the_weights(tmp_path):
-    """First for three minutes, and then for longer than the job waits."""
+def test_an_outage_of_a_judge_behind_curl_leaves_no_trace_in_the_weights(tmp_path):
+    """First for three minutes, in which rollout is killed, then for longer than the job waits."""
     outage = {"after": 10**9, "seconds": 0, "since_s": None}
 
     def answer(path):
@@ -120,22 +123,23 @@ def test_a_judge_that_answers_500_leaves_no_trace_in_the_weights(tmp_path):
             fail(after=17, seconds=180)
             alerts = '--observability.on_event=["sh", "-c", "cat >> alerts.jsonl"]'
             job.start(*JUDGED_JOB, alerts, "--recovery.batch_wait_timeout_s=60")
-            job.wait_for(lambda: "fault: service of rl.reward" in job.out(), "the fault", 200)
-            assert "waiting for the service" in job.command("status", str(job.folder.path)).stdout
+            job.wait_for(lambda: "fault: calls of rl.reward" in job.out(), "the fault", 200)
+            assert "waiting for the calls of" in job.command("status", str(job.folder.path)).stdout
+            process.kill(job.process_of("rollout"))
             assert job.end(timeout_s=300) == 0, job.story()
             job.assert_whole()
-            assert job.attempts("rollout") == job.attempts("trainer-0") == 1
+            assert (job.attempts("rollout"), job.attempts("trainer-0")) == (2, 1)
         with Job(tmp_path / "ended") as ended:
             fail(after=30, seconds=9999)
             ended.start(*JUDGED_JOB, "--environment.outage_timeout_s=5")
             assert ended.end(timeout_s=200) == 1, ended.story()
-            assert "catch it in your code" in ended.err()
+            assert "catch it and return a reward" in ended.err()
             assert ended.newest_checkpoint() == ended.step() > 0
             fail(after=0, seconds=0)
             assert ended.start(*JUDGED_JOB).end(timeout_s=200) == 0, ended.story()
 
     sent = map(json.loads, (tmp_path / "alerts.jsonl").read_text().splitlines())
-    about_it = [(a["event"], a["severity"]) for a in sent if "service of" in a["text"]]
+    about_it = [(a["event"], a["severity"]) for a in sent if "calls of" in a["text"]]
     assert about_it == [("fault", "error"), ("recovered", "info")]
     start, end = (load_weights(calm.folder.path / name) for name in ("model", "export"))
     for run in (job, ended):

@@ -13,6 +13,7 @@ from typing import Any
 
 MAX_ERROR_CHARS = 500
 MAX_TRACEBACK_CHARS = 10_000
+_PACKAGE = f"{Path(__file__).parents[1]}/"
 
 NETWORK_CLIENTS = (
     *("socket", "ssl", "http", "urllib", "xmlrpc"),
@@ -53,9 +54,13 @@ class Failure:
 
 def failure(error: BaseException) -> dict[str, Any]:
     """Return a worker's answer to a call that has raised."""
+    frames = error.__traceback__
+    while frames and frames.tb_next and frames.tb_frame.f_code.co_filename.startswith(_PACKAGE):
+        frames = frames.tb_next  # to the first frame of the user's code
+    lines = traceback.format_exception(type(error), error, frames)
     return {
         "error": f"raised {describe_error(error)}"[:MAX_ERROR_CHARS],
-        "traceback": "".join(traceback.format_exception(error))[-MAX_TRACEBACK_CHARS:],
+        "traceback": "".join(lines)[-MAX_TRACEBACK_CHARS:],
         "blameless": always_waits(error),
     }
 
@@ -80,7 +85,7 @@ def always_waits(error: BaseException) -> bool:
 
 def _packages(error: BaseException) -> set[str]:
     modules = [kind.__module__ for kind in type(error).__mro__]
-    if isinstance(error, OSError) or type(error).__name__ == "TimeoutError":
+    if isinstance(error, OSError) or type(error).__name__ in ("TimeoutError", "CancelledError"):
         # Clients also let these built-in classes through, as urllib does when a read times out.
         frames = traceback.walk_tb(error.__traceback__)
         modules += [str(frame.f_globals.get("__name__")) for frame, _ in frames]

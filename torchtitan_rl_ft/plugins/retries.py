@@ -224,10 +224,13 @@ class TrainingWaits(Waits):
         super().remove(tries)
         if not self.samples:
             self._stuck_s = None
-        if not self._waiting[tries.code] and tries.code in self._faults:
-            lost_s = clock.now() - self._faults.pop(tries.code)
+
+    def advanced(self) -> None:
+        super().advanced()
+        for code in [code for code in self._faults if not self._waiting[code]]:
+            lost_s = clock.now() - self._faults.pop(code)
             cause = f"samples no longer wait, after {lost_s:.0f} s"
-            self._report(tries.code, ev.Verdict.CLEARED, cause, lost_s)
+            self._report(code, ev.Verdict.CLEARED, cause, lost_s)
 
     @contextlib.contextmanager
     def working(self) -> Generator[None]:
@@ -259,7 +262,6 @@ class TrainingWaits(Waits):
 
     def _give_up(self, tries: Tries) -> None:
         self._losses.add(tries.retries.group, tries.samples)
-        self.advanced()
         ev.emit(
             self._events,
             ev.Unscored,
@@ -268,6 +270,8 @@ class TrainingWaits(Waits):
             prompt=describe_prompt(tries.retries.prompt),
             samples=len(tries.samples),
         )
+        self.remove(tries)
+        self.advanced()
 
     def _limit_wait(self, tries: Tries) -> None:
         """Report a long wait, and raise CallsKeepFailing at its limit."""
@@ -310,8 +314,7 @@ class TrainingWaits(Waits):
                 'environment.error_reward to a number or to "lowest".'
             )
         lines = [
-            f"{tries}. No sample has been scored for {waited}; {self.samples} are waiting, and "
-            "their prompts are kept.",
+            f"{tries}. No sample has been scored for {waited}. The waiting prompts are kept.",
             " ".join(remedies),
             failure.traceback.rstrip(),
         ]

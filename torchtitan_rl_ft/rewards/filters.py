@@ -42,6 +42,7 @@ class Filter:
                     raise FilterFailed(f"filter: {result.error}")
                 if tries.wants_fresh_worker:
                     await self._replace(result.worker)
+        retries.waits.advanced()
         self.control.offer(lambda: [prompt.to_json(), list(rewards)])
         return result
 

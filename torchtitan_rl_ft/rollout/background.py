@@ -36,6 +36,8 @@ class Background:
         self._running.add(task)
         task.add_done_callback(self._running.discard)
         task.add_done_callback(lambda _: self.wake())
+        # If many tasks fail together, the loop ends at the first. asyncio would log the others.
+        task.add_done_callback(lambda done: done.cancelled() or done.exception())
         return task
 
     def keep_running(self, work: Coroutine[Any, Any, None]) -> None:

@@ -242,9 +242,10 @@ class EnvironmentEpisode(Episode):
     def _got_past_failure(self) -> None:
         if self._unreported is not None:
             self._on_recovery(**self._unreported)
-        if self._tries is not None:
-            self._tries.retries.waits.advanced()
+        tries = self._tries
         self._end_tries()
+        if tries is not None:
+            tries.retries.waits.advanced()
 
     def _end_tries(self) -> None:
         if self._tries is not None:

@@ -16,7 +16,7 @@ import openai
 import pytest
 import requests
 
-from torchtitan_rl_ft.plugins.connections import disconnected
+from torchtitan_rl_ft.plugins.failures import Busy, always_waits
 
 
 class Handler(BaseHTTPRequestHandler):
@@ -66,7 +66,7 @@ CLIENTS = {
 
 
 @pytest.mark.parametrize("client", CLIENTS)
-def test_only_an_absent_or_busy_server_is_a_failed_connection(url_of, client, monkeypatch):
+def test_every_error_of_a_client_waits(url_of, client, monkeypatch):
     monkeypatch.setenv("no_proxy", "*")
     away = ["refused", "reset", "closed", "cut", "hang", "401", "408", "429", "500", "503", "522"]
     for fault in [*away, "400", "404", "409", "422"]:
@@ -75,7 +75,7 @@ def test_only_an_absent_or_busy_server_is_a_failed_connection(url_of, client, mo
         chained = RuntimeError("no grade")
         chained.__context__ = error = raised.value
         for each in (error, chained, RuntimeError(error), ExceptionGroup("tasks", [error])):
-            assert disconnected(each) == (fault in away), (fault, each)
+            assert always_waits(each), (fault, each)
 
 
 def test_a_compiled_client_is_recognized_by_its_error():
@@ -86,26 +86,29 @@ def test_a_compiled_client_is_recognized_by_its_error():
         channel = grpc.insecure_channel(address, options)
         with channel, pytest.raises(grpc.RpcError) as raised:
             channel.unary_unary("/judge/Grade")(b"")
-    assert disconnected(raised.value)
+    assert always_waits(raised.value)
+
+
+def test_a_response_that_a_client_cannot_decode_waits():
+    response = requests.Response()
+    response._content = b"Bad gateway"
+    with pytest.raises(ValueError) as raised:
+        response.json()
+    assert always_waits(raised.value)
 
 
 @pytest.mark.parametrize(
-    ("error", "away"),
+    ("error", "waits"),
     [
-        (RuntimeError("the judge returned 503"), True),
-        (RuntimeError("gave up: [Errno 111] Connection refused"), True),
-        (type("RateLimitError", (Exception,), {})(), True),
-        (RuntimeError("expected 7, returned 503"), False),
-        (NameError("name 'rate_limit' is not defined"), False),
-        (subprocess.CalledProcessError(1, "class RateLimiter"), False),
-        (RuntimeError("the program failed:\nConnection refused"), False),
-        (ValueError("not a number: 'HTTP 503'"), False),
+        (ConnectionError("the sandbox is away"), True),
+        (ConnectionResetError(104, "Connection reset by peer"), True),
+        (Busy(), True),
+        (RuntimeError("the judge returned 503"), False),
+        (subprocess.CalledProcessError(7, "curl"), False),
+        (ValueError("not a number: 'Connection refused'"), False),
         (TimeoutError("the program ran for too long"), False),
         (multiprocessing.TimeoutError(), False),
-        (BrokenPipeError(32, "Broken pipe"), False),
-        (ConnectionResetError(104, "Connection reset by peer"), False),
-        (ConnectionError("the sandbox is away"), True),
     ],
 )
-def test_an_error_without_a_cause(error, away):
-    assert disconnected(error) == away
+def test_the_class_decides_and_never_the_text(error, waits):
+    assert always_waits(error) == waits
