@@ -164,7 +164,9 @@ EFFECTS = {
     "data.image_folder": Effect(samples, "pictures", IMAGES),
     "data.max_image_pixels": Effect(samples, 4096, IMAGES),
     "environment.error_reward": Effect(
-        samples, -5.0, inputs={"rl.reward": "key_effects:fragile_reward"}
+        samples,
+        -5.0,
+        inputs={"rl.reward": "key_effects:fragile_reward", "environment.error_reward": "lowest"},
     ),
     "environment.tools": Effect(episode, "game.py:echo"),
     "environment.factory": Effect(episode, "game.py:Game"),
@@ -174,7 +176,11 @@ EFFECTS = {
     "environment.max_reply_tokens": Effect(episode, 200, TOOLS),
     "environment.max_observation_tokens": Effect(episode, 30, TOOLS),
     "environment.max_calls": Effect(episode, 1, TOOLS),
-    "environment.timeout_reward": Effect(episode, -5.0, STALLS | {"rl.samples_per_prompt": 4}),
+    "environment.timeout_reward": Effect(
+        episode,
+        -5.0,
+        inputs=STALLS | {"rl.samples_per_prompt": 4, "environment.error_reward": "lowest"},
+    ),
 }
 
 NAMED = [
@@ -230,7 +236,7 @@ NOT_LEARNING = {
     "debug": """spmd_typechecking deterministic deterministic_warn_only moe_force_load_balance
         detect_anomaly batch_invariant print_config save_config_file enable_structured_logging""",
     "rl": """skip_zero_gradient reward_timeout_s reward_workers reward_concurrency isolate_rewards
-        max_reward_failures max_prompt_failures warn_silent_s max_silent_s max_dropped_batches
+        check_reward max_prompt_failures warn_silent_s max_silent_s max_dropped_batches
         max_flat_batches""",
     "environment": "python workers timeout_s outage_timeout_s recovery replay_ignore",
     "rollout": """use_fault_tolerance health_check_first_wait health_check_interval

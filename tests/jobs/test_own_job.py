@@ -67,6 +67,7 @@ def job(tmp_path_factory):
             *("--data.path", "train.csv", "--data.eval_path", "eval.csv", "--export.best"),
             *("--rl.reward", "task/mine.py:closeness,task/mine.py:digits"),
             *("--rl.reward_weights", "1,0.5", "--rl.reward_timeout_s", "300"),
+            *("--environment.error_reward", "lowest"),
             *("--rl.loss_function", "own.learning:loss"),
             *("--rl.advantage_function", "own.learning:advantages"),
             *("--training.steps", "5", "--rl.eval_interval", "2", "--rollout.engines", "1"),
@@ -107,7 +108,7 @@ def test_the_crash_is_counted_and_named(job):
     assert sum(row["error_reward/fraction"] * row["samples"] for row in rows) == 4
     assert not any(row["reward/missing"] or row["rewards/digits/failed"] for row in rows)
     assert not (job.folder.path.parent / "out of order").exists()
-    assert "mine.py:closeness failed on prompt '21>'" in job.out() and "exit code 41" in job.out()
+    assert "mine.py:closeness' failed on prompt '21>'" in job.out() and "exit code 41" in job.out()
     for row in (row for row in rows if not row["error_reward/fraction"]):
         parts = row["rewards/closeness/mean"] + 0.5 * row["rewards/digits/mean"]
         assert row["reward/mean"] == pytest.approx(parts)

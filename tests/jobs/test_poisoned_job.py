@@ -62,4 +62,4 @@ def test_a_filter_that_ends_the_rollout_process_does_not_complete_the_job(job):
     job.start(*KEYS, "--rl.filter", "poison_plugins:keep", "--recovery.role_max_restarts", "1")
 
     assert job.end(timeout_s=240) == ExitCode.FAILED, job.story()
-    assert job.step() < 4 and job.left(within_s=10) == []
+    assert job.step() == 1 and job.attempts("rollout") == 2

@@ -140,7 +140,7 @@ def test_an_outage_of_a_judge_behind_curl_leaves_no_trace_in_the_weights(tmp_pat
 
     sent = map(json.loads, (tmp_path / "alerts.jsonl").read_text().splitlines())
     about_it = [(a["event"], a["severity"]) for a in sent if "calls of" in a["text"]]
-    assert about_it == [("fault", "error"), ("recovered", "info")]
+    assert about_it == [("fault", "error")] * 2 + [("recovered", "info")]  # one from each rollout
     start, end = (load_weights(calm.folder.path / name) for name in ("model", "export"))
     for run in (job, ended):
         assert share_of_update(start, end, load_weights(run.folder.path / "export")) == 0
