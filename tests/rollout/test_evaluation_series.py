@@ -10,7 +10,6 @@ from scripted_evaluation import evaluate
 from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.export.writer import RECORD_FILE, read_record
 from torchtitan_rl_ft.plugins import loading
-from torchtitan_rl_ft.plugins.history import PluginHistory
 from torchtitan_rl_ft.rollout.evaluation.exporting import PolicyExporter
 from torchtitan_rl_ft.rollout.evaluation.log import EvaluationLog
 from torchtitan_rl_ft.rollout.evaluation.run_exports import RunExports
@@ -51,7 +50,8 @@ def test_a_run_without_the_list_continues_its_series_unless_something_changed(
 ):
     (tmp_path / "eval.json").write_text('{"answers": [{"prompt": "1+1", "answer": "2"}]}')
     code = loading.fingerprint([job().sections.rl.reward, ""])
-    PluginHistory(tmp_path / "plugins/history.json", code).save()
+    (tmp_path / "plugins").mkdir()
+    (tmp_path / "plugins/history.json").write_text(json.dumps({"fingerprint": code}))
     if change == "file":
         (tmp_path / "task/reward.py").write_text("score = len\n")
     resumed = job("--rl.reward=math") if change == "key" else job()
@@ -126,3 +126,25 @@ def test_a_damaged_list_does_not_reuse_the_number_of_a_series(job, tmp_path, cap
     (tmp_path / "eval_series.json").write_text('{"dig')
     assert [series_of(job(), PROMPTS) for _ in range(2)] == [3, 3]
     assert caplog.text.count("eval_series.json is damaged") == 1
+
+
+@pytest.mark.parametrize(
+    ("keys", "stored"),
+    [
+        ("--rl.reward=math", "7eba8266ff68"),
+        ("--rl.reward=task.py:score", "0761e266ba13"),
+        ("--rl.reward=task.py:score --environment.error_reward=0", "fde343de8170"),
+        ("--environment.factory=task.py:Game", "d5ae32dc6187"),
+        (
+            "--environment.factory=task.py:Game --environment.error_reward=-1 "
+            "--environment.timeout_reward=0",
+            "e89e6be3e895",
+        ),
+    ],
+)
+def test_a_series_of_release_0_5_continues(tmp_path, monkeypatch, keys, stored):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "task.py").write_text("def score(prompt, response): return 1\nclass Game: ...\n")
+    series_of(resolve(["--job.dump_folder=.", *keys.split()]), PROMPTS)
+    (digest,) = json.loads((tmp_path / "eval_series.json").read_text())["digests"]
+    assert digest.startswith(stored)

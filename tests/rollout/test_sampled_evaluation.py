@@ -119,10 +119,18 @@ def test_other_sampling_starts_another_series(tmp_path):
         assert series_of(resolve([f"--job.dump_folder={tmp_path}", *keys.split()]), []) == series
 
 
-async def test_episodes_share_their_task_and_have_their_own_length_limit(tmp_path, monkeypatch):
+@pytest.mark.parametrize("penalized", [False, True])
+async def test_episodes_share_their_task_and_have_their_own_length_limit(
+    tmp_path, monkeypatch, penalized
+):
     prompts = [Prompt("q", raw="q")]
     monkeypatch.setattr(Questions, "held_out", lambda self, n: prompts, raising=False)
     limits = {"rollout__max_response_tokens": 20, "rollout__eval_max_response_tokens": 600}
+    limits |= (
+        {"environment__error_reward": "lowest"}
+        if penalized
+        else {"environment__outage_timeout_s": 1}
+    )
     job = EpisodeJob(tmp_path, rl__eval_prompts=1, rl__eval_samples_per_prompt=4, **limits)
     job.model.sample_of = defaultdict(itertools.count().__next__)
     (tmp_path / "exit-1").touch()
@@ -130,8 +138,11 @@ async def test_episodes_share_their_task_and_have_their_own_length_limit(tmp_pat
         await host.task
     record = json.loads(host.eval_path.read_text())
     episodes = [answer["episode"] for answer in record["answers"]]
-    assert sorted(e["outcome"] for e in episodes) == ["done", "done", "done", "error"]
+    last = "error" if penalized else "failed"
+    assert sorted(e["outcome"] for e in episodes) == sorted(["done", "done", "done", last])
     assert all(e["prompt"] == episodes[0]["prompt"] for e in episodes)
     assert (record["failed"], record["failed_samples"]) == (0, 1)
-    assert (record["reward/mean"], record["reward/best@4"]) == ((3 + 9 + 12) / 4, 12)
-    assert "1 of 4 answers count as wrong" in host.kinds("warn")[-1]["cause"]
+    assert (record["reward/mean"], record["reward/best@4"]) == (24 / (3 + penalized), 12)
+    assert record["incomplete"] == bool(record["error"]) == (not penalized)
+    warnings = "".join(event["cause"] for event in host.kinds("warn"))
+    assert ("1 of 4 answers count as wrong" in warnings) == penalized

@@ -13,7 +13,7 @@ from torchtitan_rl_ft.config.sections import Sections
 from torchtitan_rl_ft.config.sections.environment import LOWEST
 from torchtitan_rl_ft.plugins.retries import CallsKeepFailing
 from torchtitan_rl_ft.rewards.scores import RewardLog
-from torchtitan_rl_ft.rollout.episode import GroupDropped
+from torchtitan_rl_ft.rollout.episode import Episode, GroupDropped
 from torchtitan_rl_ft.rollout.evaluation.sets import EvaluationSet
 from torchtitan_rl_ft.rollout.group_rollout import GroupRollout
 from torchtitan_rl_ft.rollout.partials import PartialGroup
@@ -35,7 +35,8 @@ class Answer:
     reward: float | None = None
     log: RewardLog = field(default_factory=dict)
     failed: str = ""
-    """The error of its generation, environment or reward that has left it without a reward."""
+    """The error of its generation, environment or reward. It then has no reward, unless it is
+    `blamed`."""
 
     blamed: bool = False
     """It has the error reward, and is wrong."""
@@ -103,7 +104,8 @@ async def _fill(
     partial = PartialGroup(len(answers))
     try:
         group = await rollout.run(name, answers[0].prompt, partial, evaluated=evaluated)
-        failures = [episode.failure for episode in partial.episodes]
+        for episode in partial.episodes:
+            answers[episode.index].failed = _error_of(episode)
     except GroupDropped as e:
         for answer in answers:
             answer.failed = str(e)
@@ -122,5 +124,8 @@ async def _fill(
         answer.truncated = group.samples[group.episode_of.index(i)].finish_reason == "length"
         if math.isfinite(group.rewards[i]):
             answer.reward = group.rewards[i]
-        else:
-            answer.failed = failures[i]
+
+
+def _error_of(episode: Episode) -> str:
+    played = episode.transcript
+    return episode.failure or (played.error if played and episode.blamed else "")
