@@ -80,12 +80,6 @@ class Exchanges:
         self._late_s: list[float] = []
 
     @property
-    def delivered(self) -> bool:
-        """Whether the agent has received any answer."""
-        with self._changed:
-            return any(each.delivered for each in self._all)
-
-    @property
     def timed_out(self) -> bool:
         """Whether the agent has missed an answer because the job was slow."""
         with self._changed:

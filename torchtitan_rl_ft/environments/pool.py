@@ -79,20 +79,29 @@ class InstanceLost(Exception):
     has raised.
 
     `killed` says that the worker ended by SIGKILL or with an unknown status, as after a kill from
-    outside.
+    outside. `disconnected` says that the code has raised `ConnectionError` or `Busy`, or an error
+    that wraps one. Any other call may have reached its service, and had its side effects.
     """
 
-    def __init__(self, failure: Failure, *, killed: bool = False) -> None:
+    def __init__(
+        self, failure: Failure, *, killed: bool = False, disconnected: bool = False
+    ) -> None:
         super().__init__(failure.error)
-        self.failure, self.killed = failure, killed
+        self.failure, self.killed, self.disconnected = failure, killed, disconnected
 
     @classmethod
-    def of(cls, what: str, error: Exception) -> InstanceLost:
+    def of(cls, what: str, error: Exception, *, disconnected: bool = False) -> InstanceLost:
         """From the error of a worker's call. `what` names the call."""
         known = error.failure if isinstance(error, WorkerRefused) else Failure("")
         failure = replace(known, error=f"{what}: {error}")
         killed = type(error) is WorkerDied and str(error).endswith(("SIGKILL)", "ended"))
-        return cls(failure, killed=killed)
+        return cls(failure, killed=killed, disconnected=disconnected)
+
+    def is_like(self, other: InstanceLost) -> bool:
+        """Return whether the same method has failed in the same way. An error's text begins with
+        the method and the exception's class, each before a colon."""
+        same_kind = str(self).split(":")[:2] == str(other).split(":")[:2]
+        return same_kind and self.failure.blameless == other.failure.blameless
 
 
 @dataclass(frozen=True)
@@ -135,6 +144,12 @@ class Instance:
         None."""
         self.model_error = ""
         """The message of a ModelError that `get_reward` has raised, or else empty."""
+        self.turn, self.done = 0, False
+        """The number of the last reply that `step` has answered, and whether it ended the task."""
+
+    @property
+    def is_reset(self) -> bool:
+        return self in self._pool._holders
 
     async def reset(
         self, row: dict[str, Any], seed: int, expected: str = ""
@@ -201,6 +216,7 @@ class Instance:
         pool._progress_s = clock.now()
         for name, failure in answer.pop("calls"):
             pool._count_call(name, failure)
+        self.turn, self.done = turn, answer["done"]
         ask = answer["ask"] and Ask(**answer["ask"])
         return Step(
             answer["messages"],
@@ -213,7 +229,11 @@ class Instance:
 
     async def get_reward(self) -> float | None:
         """Return the environment's final reward, or None if it gives none."""
-        return (await self._ask_reward("get_reward"))["reward"]
+        answer = await self._ask_reward("get_reward")
+        self.model_error = answer.get("model_error", "")
+        if self.model_error and self._pool._once.first("limit"):
+            self._pool._warn(f"{self.model_error}. An agent that fails at a limit earns no reward")
+        return answer["reward"]
 
     async def score(self, spec: str, prompt: Prompt, response: Response) -> Score | Failure:
         """Call one of `pool.hosted_rewards` on the finished episode. If the function raises, the
@@ -297,18 +317,16 @@ class Instance:
 
         A `limit_s` of 0 stands for `environment.timeout_s`. Raises InstanceLost.
         """
+        answer: Answer = {}
         try:
-            answer = accepted(
-                await call(self._worker, method, limit_s or self._timeout_s, **arguments)
-            )
+            answer = await call(self._worker, method, limit_s or self._timeout_s, **arguments)
+            return accepted(answer)
         except WorkerTimeout as e:
             key = "rl.reward_timeout_s" if method == "score" else "environment.timeout_s"
             raise InstanceLost(Failure(f"{method}: {e} ({key})", timed_out=True)) from e
         except WorkerDied as e:
             self._failed = True
-            raise InstanceLost.of(method, e) from e
-        self.model_error = answer.pop("model_error", self.model_error)
-        return answer
+            raise InstanceLost.of(method, e, disconnected=answer.get("disconnected", False)) from e
 
 
 class EnvironmentPool:
@@ -428,6 +446,8 @@ class EnvironmentPool:
     async def _resets(self, arguments: dict[str, Any]) -> bool:
         """Return whether a reset that has worked before works in a new worker. That worker is not
         one of `environment.workers`, because waiting episodes may hold all of them."""
+        if self._closing:  # the episode that has just failed may hold a server's last place
+            await asyncio.wait(self._closing)
         try:
             worker = await self._fork()
             try:

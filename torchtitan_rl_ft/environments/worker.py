@@ -24,7 +24,7 @@ from torchtitan_rl_ft.environments.protocol import Busy, unsent_warnings
 from torchtitan_rl_ft.environments.results import BadResult
 from torchtitan_rl_ft.host import process
 from torchtitan_rl_ft.plugins.awaiting import event_loop, log_waiting, wait_readable
-from torchtitan_rl_ft.plugins.failures import always_waits, failure
+from torchtitan_rl_ft.plugins.failures import always_waits, failure, wrapped
 from torchtitan_rl_ft.plugins.load_errors import may_pass
 from torchtitan_rl_ft.plugins.stacks import logging_stack_on_exit
 from torchtitan_rl_ft.plugins.workers.child import ParentChannel
@@ -58,14 +58,12 @@ def _call(host: EnvironmentHost, request: dict[str, Any]) -> dict[str, Any]:
     except (ConfigError, BadResult) as e:
         return {"error": str(e), "blameless": always_waits(e)} | _outlook(request, e)
     except BaseException as e:  # the user's code
-        if (
-            isinstance(e, Busy)
-            and not isinstance(e, ConnectionError)
-            and request["method"] == "reset"
-        ):
+        if isinstance(e, Busy) and request["method"] == "reset":
             return {"busy": str(e)}
-        unsupported = {"blameless": True} if isinstance(e, Unsupported) else {}
-        return failure(e) | unsupported | _outlook(request, e)
+        if isinstance(e, Unsupported):
+            return failure(e) | {"blameless": True}
+        disconnected = any(isinstance(each, ConnectionError | Busy) for each in wrapped(e))
+        return failure(e) | {"disconnected": disconnected} | _outlook(request, e)
 
 
 def _outlook(request: dict[str, Any], error: BaseException) -> dict[str, Any]:

@@ -77,10 +77,14 @@ def describe_error(error: BaseException) -> str:
 def always_waits(error: BaseException) -> bool:
     """Return whether this error, or one that it wraps, is `ConnectionError`, `Busy` or a network
     client's."""
-    return any(
-        isinstance(each, (ConnectionError, Busy)) or not _packages(each).isdisjoint(NETWORK_CLIENTS)
-        for each in wrapped(error)
-    )
+    return any(map(is_network_error, wrapped(error)))
+
+
+def is_network_error(error: BaseException) -> bool:
+    """Like `always_waits`, without the errors that this one wraps."""
+    if isinstance(error, (ConnectionError, Busy)):
+        return True
+    return not _packages(error).isdisjoint(NETWORK_CLIENTS)
 
 
 def _packages(error: BaseException) -> set[str]:

@@ -100,6 +100,7 @@ class Tries:
         self.penalty: Penalty | None = None
         """The user's reward for the failure, after the verdict `PENALIZED`."""
         self._blamable = 0
+        self._in_outage = False
         self._workers: set[int | None] = set()
         self._pauses = doubling(FIRST_PAUSE_S, LONGEST_PAUSE_S)
 
@@ -130,11 +131,19 @@ class Tries:
             return Verdict.PENALIZED
         waits.add(self, samples)
         while not await waits.gives_up(self):
+            # The last calls of an outage seem rare. So look before the pause, and let a try that
+            # began in an outage have another.
+            is_due = repeatable or self._in_outage
+            self._in_outage = not repeatable and await waits.is_outage(self)
             await asyncio.sleep(next(self._pauses))
-            if repeatable or await waits.is_outage(self):
+            if is_due or self._in_outage:
                 return Verdict.RETRY
         self.close()
         return Verdict.UNSCORED
+
+    def input_changed(self) -> None:
+        """Note that the next tries get other responses, whose first failure is no repeat."""
+        self._blamable = 0
 
     def _penalize(self) -> bool:
         """End the tries if the user has set a reward for the last failure, and return whether."""
@@ -252,7 +261,7 @@ class TrainingWaits(Waits):
 
     async def is_outage(self, tries: Tries) -> bool:
         # Code that has never scored a batch is more likely to have a bug.
-        return self._losses.proven and not await self._is_rare(tries)
+        return (self._losses.proven or tries.failure.blameless) and not await self._is_rare(tries)
 
     async def _is_rare(self, tries: Tries) -> bool:
         """All waiting samples must fit the allowance, or an outage would use it up. That is tested
@@ -281,7 +290,8 @@ class TrainingWaits(Waits):
         stuck_s = self._stuck_for_s()
         if stuck_s >= limit_s and not self._is_working(stuck_s - limit_s):
             raise CallsKeepFailing(self._why_the_job_ends(tries, limit_s), self._losses.proven)
-        if stuck_s >= FAULT_S and tries.code not in self._faults and not self._work:
+        is_fault = stuck_s >= FAULT_S and not self._is_working(stuck_s - FAULT_S)
+        if is_fault and tries.code not in self._faults:
             self._faults[tries.code] = clock.now() - stuck_s
             cause = (
                 f"they have failed for {stuck_s:.0f} s, and samples wait for up to {limit_s:g} s. "

@@ -93,18 +93,19 @@ class EnvironmentEpisode(Episode):
             self._seed = sample_seed(self._config.rl.seed, prompt.epoch, prompt.index, -1)
         self._state = EpisodeState(self._config, environment.chat, prompt, held_out)
         self._instance: Instance | None = None
-        # This says why the last instance was lost. If a journaled episode needs a new instance
-        # before any call has failed here, the cause was a restart of this role.
-        self._loss_cause = ROLE_RESTARTED
-        self._needs_new_worker = False
         self._retries = retries
-        # These describe the failure that the episode has not yet got past, if there is one.
+        self._loss: InstanceLost | None = None
+        """The last failure of a step or a reward. Until there is one, a journaled episode can have
+        lost its instance only by a restart of this role."""
+        self._starts_over = False
+        """Whether the next instance begins the episode again."""
         self._tries: Tries | None = None
-        self._failed_at = 0
-        self._killed = False
-        self._repeated: InstanceLost | None = None
-        # The event of the recovery from that failure is held back until the episode gets past it.
+        """Follows the failure that the episode has not yet got past, if there is one."""
+        self._goal: int | None = None
+        """The `_position` at which it is past that failure. None if it has only failed to get and
+        reset an instance, as on a full server."""
         self._unreported: dict[str, Any] | None = None
+        """The event of its recovery, which is no fault of the job if the failure is final."""
         self._act(None)
 
     @property
@@ -113,7 +114,7 @@ class EnvironmentEpisode(Episode):
 
     @property
     def is_retrying(self) -> bool:
-        return self._tries is not None
+        return self._goal is not None
 
     def input_ids(self) -> list[int]:
         row = self._state.row
@@ -141,8 +142,6 @@ class EnvironmentEpisode(Episode):
         assert self.acting is not None
         self.acting.cancel()
         self._end_tries()
-        # Retrieve the task's exception, so that asyncio does not log it as never retrieved.
-        self.acting.add_done_callback(lambda task: task.cancelled() or task.exception())
         self.acting.add_done_callback(lambda task: self._release())
 
     async def try_replay(self) -> str | None:
@@ -151,11 +150,9 @@ class EnvironmentEpisode(Episode):
         Return a description of the first result that differs, or None if all are the same.
         `torchtitan preview` uses this to test whether an environment can be recovered.
         """
-        assert self._state.start is not None
-        self._needs_new_worker = True
         try:
-            instance, start = await self._new_instance(self._cue(0).expected)
-            return await self._catch_up(instance, self._state.start, start)
+            instance, start = await self._new_instance(self._cue(0).expected, fresh=True)
+            return await self._catch_up(instance, start)
         except (InstanceLost, ValueError) as e:
             return f"the replay failed: {e}"
         finally:
@@ -169,6 +166,8 @@ class EnvironmentEpisode(Episode):
         self.acting = asyncio.create_task(self._until_next_reply(reply))
         self._environment.tasks.add(self.acting)
         self.acting.add_done_callback(self._environment.tasks.discard)
+        # Of several episodes' errors, only the first is awaited. asyncio would log the others.
+        self.acting.add_done_callback(lambda task: task.cancelled() or task.exception())
 
     async def _until_next_reply(self, reply: Sample | None) -> None:
         """Record `reply`, and drive the environment until the episode needs another reply or ends.
@@ -193,12 +192,12 @@ class EnvironmentEpisode(Episode):
                     await self._finish(self._instance, state.outcome)
                 elif state.turns and state.turns[-1].observation is None:
                     await self._step(self._instance)
+                    self._note_progress()
                 else:
-                    if self._position() >= self._failed_at:
-                        self._got_past_failure()
+                    self._note_progress()
                     return self._prepare_reply()
             except InstanceLost as e:
-                await self._after_failure(e, acted=had_instance or e is self._repeated)
+                await self._after_failure(e, acted=had_instance)
             except ValueError as e:
                 # The chat template has refused the environment's messages.
                 await self._after_failure(InstanceLost(Failure(str(e))), acted=had_instance)
@@ -206,38 +205,51 @@ class EnvironmentEpisode(Episode):
         self._got_past_failure()
         self._set_result(state.end)
 
-    def _position(self) -> int:
-        """Return how far the episode has come: its replies plus its observations."""
-        return len(self._state.turns) + len(self._state.observations)
-
     async def _after_failure(self, error: InstanceLost, *, acted: bool) -> None:
         """Release the instance, and either end the episode or return when the next try is due.
 
         `acted` says that the failed call was the step for the newest reply, or a call for the
         reward. Only those can get the error reward, because the model has no part in the others.
         """
+        if self._instance is not None and self._instance.is_reset:
+            self._goal = max(self._goal or 0, self._position() + acted)
         self._release()
-        self._loss_cause = str(error)
-        self._killed = error.killed
-        self._needs_new_worker = not error.killed
-        section = self._config.environment
+        if acted:
+            self._loss = error
         failure = error.failure if acted else replace(error.failure, blameless=True)
         penalized: Outcome = "timeout" if failure.timed_out else "error"
         if self._retries is None:
-            has_key = not failure.blameless and section.penalty_key(timed_out=failure.timed_out)
-            return await self._end(penalized if has_key else "failed", failure.error)
+            return await self._end(
+                penalized if self._has_penalty(failure) else "failed", str(error)
+            )
         abandons = acted and self._environment.pool.recovery == "abandon"
         if abandons and error.killed:
-            return await self._end("abandoned", failure.error)
-        self._failed_at = max(self._failed_at, self._position())
+            return await self._end("abandoned", str(error))
         if self._tries is None:
-            code = f"{section.key} = {getattr(section, section.key.partition('.')[2])!r}"
-            self._tries = Tries(self._retries, code, self._environment.pool.control)
-        repeatable = not abandons or failure.blameless
+            self._tries = Tries(
+                self._retries, self._environment.code, self._environment.pool.control
+            )
+        repeatable = not abandons or error.disconnected
         verdict = await self._tries.failed(failure, [self.index], repeatable=repeatable)
         if verdict is not Verdict.RETRY:
             self._end_tries()
-            await self._end(penalized if verdict is Verdict.PENALIZED else "failed", failure.error)
+            await self._end(penalized if verdict is Verdict.PENALIZED else "failed", str(error))
+        elif abandons:
+            await self._start_over("the recovery 'abandon' repeats no call")
+
+    def _has_penalty(self, failure: Failure) -> bool:
+        """Return whether the user has set a reward that `failure` can get."""
+        key = self._config.environment.penalty_key(timed_out=failure.timed_out)
+        return bool(key) and not failure.blameless
+
+    def _position(self) -> int:
+        """Return how far the episode has come: its replies plus its observations."""
+        return len(self._state.turns) + len(self._state.observations)
+
+    def _note_progress(self) -> None:
+        """An episode that starts over must get further than before, or it could do so forever."""
+        if self._position() >= (self._goal or 0):
+            self._got_past_failure()
 
     def _got_past_failure(self) -> None:
         if self._unreported is not None:
@@ -250,31 +262,7 @@ class EnvironmentEpisode(Episode):
     def _end_tries(self) -> None:
         if self._tries is not None:
             self._tries.close()
-        self._tries = self._unreported = None
-
-    def _may_be_penalized(self) -> bool:
-        """Return whether the last failure would get the user's error reward if it came again."""
-        if self._tries is None or self._killed or self._tries.failure.blameless:
-            return False
-        return bool(self._config.environment.penalty_key(timed_out=self._tries.failure.timed_out))
-
-    async def _send_replies_again(self) -> None:
-        """Send all replies to a new instance, whatever it answers, to see if the last call fails
-        again. Otherwise an environment that is not deterministic would start over after each
-        failure, and the model would replace the replies that broke it with luckier ones."""
-        state = self._state
-        instance, _ = await self._new_instance(self._cue(0).expected)
-        for number in range(1, len(state.observations) + 1):
-            if (await self._send(instance, number)).done and number < len(state.turns):
-                return
-        try:
-            if state.outcome:
-                await self._call(instance.get_reward())
-            else:
-                await self._send(instance, len(state.turns))
-        except InstanceLost as e:
-            self._repeated = e
-            raise
+        self._tries = self._goal = self._unreported = None
 
     async def _load(self) -> None:
         """Rebuild the episode's state from the records that the journal already has of it."""
@@ -295,63 +283,96 @@ class EnvironmentEpisode(Episode):
         """Get a new instance of the environment, and bring it to the episode's journaled state.
 
         A new episode only needs a reset. After a fault, the instance must catch up with the turns
-        so far. If it then gives other results than the journal has, the episode starts over. With
-        the recovery `"abandon"`, an episode that has turns ends unscored instead, unless
-        `_after_failure` has allowed another try.
+        so far. If it then gives other results than the journal has, the episode starts over.
+        """
+        state, loss = self._state, self._loss
+        if state.start is None or self._starts_over:
+            _, start = await self._new_instance()
+            return await self._record_start(start)
+        if state.turns and self._environment.pool.recovery == "abandon":
+            return await self._end("abandoned", ROLE_RESTARTED)
+        instance, start = await self._new_instance(self._cue(0).expected)
+        difference = await self._catch_up(instance, start)
+        if not difference:
+            return await self._record_recovery()
+        if loss is not None and await self._earns_penalty(instance, loss):
+            return await self._after_failure(loss, acted=True)
+        if self._environment.warned.first("restart"):
+            self._environment.warn(f"an episode starts over after a fault, because {difference}")
+        await self._start_over(difference)
+
+    async def _earns_penalty(self, instance: Instance, loss: InstanceLost) -> bool:
+        """Return whether the user has set a reward for `loss`, and it repeats on an instance whose
+        results differ from the journal's.
+
+        Without this test, an environment that is not deterministic would start over after each
+        failure, and the model would replace the replies that broke it with luckier ones.
         """
         state = self._state
-        pool = self._environment.pool
-        abandons = bool(state.turns) and pool.recovery == "abandon"
-        if abandons and self._tries is None:
-            return await self._end("abandoned", self._loss_cause)
-        instance, start = await self._new_instance(self._cue(0).expected)
-        if state.start is None:
-            return await self._record_start(start)
-        if abandons:
-            difference = "the recovery 'abandon' repeats no call"
-        else:
-            difference = await self._catch_up(instance, state.start, start)
-        if difference and not abandons and self._may_be_penalized():
-            await self._send_replies_again()
-        await self._record_recovery(difference)
-        if not difference:
-            return
-        if not abandons and self._environment.warned.first("restart"):
-            self._environment.warn(f"an episode starts over after a fault, because {difference}")
+        if loss.killed or not self._has_penalty(loss.failure):
+            return False
+        try:
+            while instance.turn < len(state.observations) and not instance.done:
+                await self._send(instance, instance.turn + 1)
+        except InstanceLost:
+            return False
+        try:
+            if state.outcome and instance.turn == len(state.observations):
+                await self._call(instance.get_reward())
+                for spec in self._environment.pool.hosted_rewards:
+                    await self._call(instance.score(spec, self._prompt, self.response()))
+            elif not instance.done:
+                await self._send(instance, len(state.turns))
+        except InstanceLost as e:
+            return e.is_like(loss)
+        return False
+
+    async def _start_over(self, reason: str) -> None:
+        """Have the next instance begin the episode again. The model then writes new replies."""
+        self._release()
+        await self._record_recovery(reason)
         self.times.restart()
-        _, start = await self._new_instance()
-        await self._record_start(start)
+        self._starts_over = True
+        if self._tries is not None:
+            self._tries.input_changed()
 
-    async def _record_recovery(self, difference: str | None) -> None:
-        """Journal a recovery, and report it as an event.
-
-        `difference` says how the new instance's results differ from the journal's, if they do.
-        """
-        took_s = self.times.unsettled_s
-        turns = len(self._state.observations)
-        await self._record(EpisodeRecovery(took_s))
+    async def _record_recovery(self, restart_reason: str = "") -> None:
+        """Journal a recovery, and report it as an event."""
+        loss, took_s = self._loss, self.times.unsettled_s
+        cause = ROLE_RESTARTED if loss is None else str(loss)
         recovery = {
             "sample": self.index,
-            "recovery": "restart" if difference else self._environment.pool.recovery,
-            "turns": turns,
+            "recovery": "restart" if restart_reason else self._environment.pool.recovery,
+            "turns": len(self._state.observations),
             "took_s": round(took_s, 3),
-            "cause": f"{self._loss_cause}, and {difference}" if difference else self._loss_cause,
-            "lost_worker": self._loss_cause != ROLE_RESTARTED,
+            "cause": f"{cause}, and {restart_reason}" if restart_reason else cause,
+            "lost_worker": loss is not None,
         }
-        if self._tries is None or self._killed:
+        await self._record(EpisodeRecovery(took_s))
+        if loss is None or loss.killed:
             self._on_recovery(**recovery)
         else:
             self._unreported = recovery
 
-    async def _new_instance(self, expected: str = "") -> tuple[Instance, EpisodeStart]:
-        """Release the current instance, get another one, and reset it.
+    async def _new_instance(
+        self, expected: str = "", *, fresh: bool = False
+    ) -> tuple[Instance, EpisodeStart]:
+        """Get an instance, and reset it. After a failure, or with `fresh`, it is in a new worker.
 
-        Return the new instance and the result of its reset. In a recovery, `expected` identifies
-        the agent's first request in the journal; see `Cue.expected`.
+        Return the instance, and the episode's first record with its prompt's tokens. In a recovery,
+        `expected` identifies the agent's first request in the journal; see `Cue.expected`.
         """
         self._release()
-        self._instance = await self._environment.pool.acquire(fresh=self._needs_new_worker)
-        return self._instance, await self._reset(self._instance, expected)
+        pool = self._environment.pool
+        instance = self._instance = await pool.acquire(fresh=fresh or self._tries is not None)
+        messages, tools = await self._call(instance.reset(self._data_row(), self._seed, expected))
+        if not self.is_retrying:
+            self._got_past_failure()
+        prompt_ids = self._environment.chat.open(self._prompt, messages, tools).prompt_ids
+        episode_id = secrets.token_hex(8)
+        return instance, EpisodeStart(
+            episode_id, messages, tools, prompt_ids, 0.0, instance.first_ask
+        )
 
     def _data_row(self) -> dict[str, Any]:
         """Return the data row that the environment's `reset` gets, with the prompt as messages."""
@@ -361,14 +382,6 @@ class EnvironmentEpisode(Episode):
             columns = {} if prompt.answer is None else {"answer": prompt.answer}
         return columns | {"prompt": self._environment.chat.messages(prompt)}
 
-    async def _reset(self, instance: Instance, expected: str = "") -> EpisodeStart:
-        """Reset `instance`, and return the episode's first record, with its prompt's tokens."""
-        messages, tools = await self._call(instance.reset(self._data_row(), self._seed, expected))
-        prompt_ids = self._environment.chat.open(self._prompt, messages, tools).prompt_ids
-        return EpisodeStart(
-            secrets.token_hex(8), messages, tools, prompt_ids, 0.0, instance.first_ask
-        )
-
     async def _record_start(self, start: EpisodeStart) -> None:
         """Journal the start of the episode. Raises GroupDropped if its prompt is too long."""
         length = len(start.prompt_ids)
@@ -376,23 +389,23 @@ class EnvironmentEpisode(Episode):
         if length > limit:
             raise GroupDropped(f"{TOO_LONG}: {length} tokens, at most {limit}")
         start.took_s = self.times.unsettled_s
+        self._starts_over = False
         await self._record(start)
 
-    async def _catch_up(
-        self, instance: Instance, old: EpisodeStart, new: EpisodeStart
-    ) -> str | None:
+    async def _catch_up(self, instance: Instance, start: EpisodeStart) -> str | None:
         """Bring a newly reset instance to the state of the last journaled observation.
 
-        This restores a snapshot if there is one. Otherwise it compares the `new` result of the
-        reset with the `old` one, and repeats the episode's steps unless the environment has no
+        This restores a snapshot if there is one. Otherwise it compares `start`, the result of the
+        reset, with the journal's, and repeats the episode's steps unless the environment has no
         state. Return a description of the first result that differs from the journal's, or None.
         """
         state = self._state
+        assert state.start is not None
         resumes = self._environment.pool.recovery == "resume"
         if resumes and state.snapshot is not None:
             return await self._call(instance.restore(state.snapshot))
         mask = self._environment.pool.mask
-        if change := reset_difference(old, new, mask):
+        if change := reset_difference(state.start, start, mask):
             return f"reset gave another prompt for the same seed: {change}"
         # With the recovery "resume", plain tool functions have no state to rebuild. An environment
         # class has state, and lacks a snapshot if an earlier job ran it with another recovery, so
@@ -448,8 +461,8 @@ class EnvironmentEpisode(Episode):
         repeats none of the episode's side effects."""
         response = self.response()
 
-        def attempt() -> Awaitable[Score | Failure]:
-            return self._call(instance.score(spec, self._prompt, response), is_new=False)
+        def attempt(*, is_retry: bool = False) -> Awaitable[Score | Failure]:
+            return self._call(instance.score(spec, self._prompt, response), is_retry=is_retry)
 
         result = await attempt()
         if isinstance(result, Failure) and self._retries is not None:
@@ -458,7 +471,8 @@ class EnvironmentEpisode(Episode):
                 while isinstance(result, Failure):
                     if await tries.failed(result, [self.index]) is not Verdict.RETRY:
                         return Score(error=result.error, penalty=tries.penalty)
-                    result = await attempt()
+                    result = await attempt(is_retry=True)
+            self._retries.waits.advanced()
         return Score(error=result.error) if isinstance(result, Failure) else result
 
     async def _end(self, outcome: Outcome, error: str = "") -> None:
@@ -496,7 +510,7 @@ class EnvironmentEpisode(Episode):
             self.fixed_reward, self.failure = math.nan, end.error
         self.over = True
 
-    async def _call(self, call: Awaitable[T], *, is_new: bool = True) -> T:
+    async def _call(self, call: Awaitable[T], *, is_retry: bool = False) -> T:
         """Await a call of the environment.
 
         Count it as running meanwhile, which the rollout role takes as progress, and record its
@@ -504,9 +518,9 @@ class EnvironmentEpisode(Episode):
         """
         started_s = clock.real()
         self._environment.calls += 1
-        advances = is_new and self._tries is None and self._retries
+        retries = None if is_retry or self.is_retrying else self._retries
         try:
-            with advances.waits.working() if advances else contextlib.nullcontext():
+            with retries.waits.working() if retries else contextlib.nullcontext():
                 return await call
         finally:
             self._environment.calls -= 1

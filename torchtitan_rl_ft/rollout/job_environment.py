@@ -10,9 +10,7 @@ from torchtitan_rl_ft.concurrency.repeats import Once
 from torchtitan_rl_ft.config.sections import Sections
 from torchtitan_rl_ft.data.codec import Codec
 from torchtitan_rl_ft.data.dialogue import ChatFormat
-from torchtitan_rl_ft.environments.pool import (
-    EnvironmentPool,
-)
+from torchtitan_rl_ft.environments.pool import EnvironmentPool
 from torchtitan_rl_ft.rewards.weighted import ENVIRONMENT
 
 
@@ -28,6 +26,12 @@ class JobEnvironment:
     """The number of running calls. Each has its own time limit."""
 
     tasks: set[asyncio.Task[None]] = field(default_factory=set)
+
+    @property
+    def code(self) -> str:
+        """Names the environment in messages, by its key and value."""
+        section = self.config.environment
+        return f"{section.key} = {section.agent or section.factory or section.tools!r}"
 
     @property
     def rewards(self) -> list[str]:

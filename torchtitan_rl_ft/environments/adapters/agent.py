@@ -30,7 +30,7 @@ from torchtitan_rl_ft.environments.masking import Mask
 from torchtitan_rl_ft.environments.openai_format import MODEL, Answer
 from torchtitan_rl_ft.environments.protocol import Environment, Message, Tool, warn
 from torchtitan_rl_ft.environments.results import BadResult
-from torchtitan_rl_ft.plugins.failures import always_waits, describe_error, wrapped
+from torchtitan_rl_ft.plugins.failures import describe_error, is_network_error, wrapped
 from torchtitan_rl_ft.plugins.loading import find
 
 GIVEN = ("base_url", "api_key", "model", "messages", "row", "seed", "options")
@@ -206,13 +206,14 @@ def _split_calls(reply: Message, parallel: bool) -> tuple[list[Any], dict[int, M
     return valid, errors
 
 
-def _is_refusal(error: BaseException) -> bool:
-    """Whether a client reports the status with which the endpoint ends an episode at a limit."""
-    for each in wrapped(error):
-        for owner in (each, getattr(each, "response", None)):
-            if any(getattr(owner, name, None) == 400 for name in ("status_code", "status")):
-                return True
-    return False
+def _reports_limit(error: BaseException) -> bool:
+    """Whether a client raises this because of how the endpoint ends an episode at a limit: with an
+    empty reply, which OpenAI's `parse` refuses, and then with the status 400."""
+    return type(error).__name__ == "LengthFinishReasonError" or any(
+        getattr(owner, name, None) == 400
+        for owner in (error, getattr(error, "response", None))
+        for name in ("status_code", "status")
+    )
 
 
 class _Thread:
@@ -244,7 +245,7 @@ class _Run:
 
     def check(self, *, at_limit: bool = False) -> None:
         """Raise the error with which the agent has ended, if any. At a limit, the endpoint's
-        refusal makes an agent raise, which is a ModelError."""
+        refusal makes an agent raise, which is a ModelError unless another service has failed."""
         error = self.error
         if self.exchanges.timed_out:
             raise Unsupported(
@@ -252,7 +253,9 @@ class _Run:
             ) from error
         if error is None:
             return
-        in_doubt = always_waits(error) and not _is_refusal(error)
+        in_doubt = any(
+            is_network_error(each) and not _reports_limit(each) for each in wrapped(error)
+        )
         if at_limit and not (in_doubt or isinstance(error, BadResult | TimeoutError)):
             text = describe_error(error).encode(errors="replace").decode()  # it may quote a reply
             raise ModelError(f"the agent raised {text}") from error

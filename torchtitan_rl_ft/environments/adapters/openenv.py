@@ -71,10 +71,6 @@ def _route(url: str, route: str) -> str:
     return parts._replace(scheme=parts.scheme.replace("ws", "http"), path=path).geturl()
 
 
-class Unreachable(Busy, ConnectionError):
-    """The server is away, which is waited for as an outage."""
-
-
 class Refused(Exception):
     """The request failed, but the session goes on."""
 
@@ -168,7 +164,7 @@ class OpenEnvSession:
             self._describe_actions(self._action_schema)
             socket = self._socket = await client.ws_connect(self._url, max_msg_size=0)
         except (aiohttp.ClientError, asyncio.TimeoutError) as e:  # noqa: UP041 (Python 3.10)
-            raise Unreachable(f"cannot connect to {self._url}: {e}") from e
+            raise ConnectionError(f"cannot connect to {self._url}: {e}") from e
         frames = self._frames = asyncio.Queue()
 
         async def read() -> None:

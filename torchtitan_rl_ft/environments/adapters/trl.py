@@ -104,7 +104,6 @@ class ToolEnvironment:
         self._factories, self._functions = factories, functions
         self._made: dict[Any, tuple[Any, dict[str, _Tool]]] = {}
         self._tools: dict[str, _Tool] = {}
-        self.by_column = None not in factories
 
     def probe(self) -> tuple[bool, bool]:
         """Whether any class gives a reward, and whether all have snapshots. Raises ConfigError."""
@@ -113,7 +112,7 @@ class ToolEnvironment:
 
     def reset(self, row: dict[str, Any], seed: int) -> tuple[list[Message], list[Tool]]:
         row, prompt = dict(row), list(row.get("prompt") or [])
-        key = row.pop("environment", None) if self.by_column else None
+        key = None if None in self._factories else row.pop("environment", None)
         if key not in self._factories:
             known = listed([repr(each) for each in self._factories], "or")
             raise results.BadResult(f'{known} in the column "environment"', key)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import copy
 import os
 import random
-import re
 import shutil
 import sys
 from collections.abc import Callable, Iterator
@@ -19,12 +18,11 @@ from torchtitan_rl_ft.environments.endpoint import Endpoint
 from torchtitan_rl_ft.environments.openai_format import MODEL
 from torchtitan_rl_ft.environments.protocol import Environment, warn
 from torchtitan_rl_ft.environments.results import BadResult
-from torchtitan_rl_ft.plugins.loading import describe_error
+from torchtitan_rl_ft.plugins.failures import always_waits, describe_error
 
 OPTIONS = "environment.options"
 ENDLESS_TASKS = 10_000
 KEY_VARIABLE = "TORCHTITAN_EPISODE_API_KEY"
-UNAVAILABLE = re.compile(r"^[ |]*[\w.]*(Connect|Timeout|RateLimit)\w*Error\b", re.MULTILINE)
 NO_URL = "unset:"
 """Replaces the hosted default of judges, including those that a task builds as it runs."""
 
@@ -33,6 +31,7 @@ def load(name: str, options: dict[str, Any]) -> Callable[[], Environment]:
     os.environ.setdefault("PRIME_INFERENCE_URL", NO_URL)
     vf = require("verifiers.v1", "verifiers==0.4.0", "renderers<0.5")
     _install_nothing()
+    raised = _keep_exceptions()
     options = dict(options)
     eval_every, max_tasks = _count(options, "eval_every", 10), _count(options, "max_tasks", 0)
     where = f"environment.factory = 'verifiers:{name}'"
@@ -50,8 +49,12 @@ def load(name: str, options: dict[str, Any]) -> Callable[[], Environment]:
         task = _task(tasks, row)
         os.environ[KEY_VARIABLE] = endpoint.api_key
         client = vf.EvalClientConfig(base_url=endpoint.base_url, api_key_var=KEY_VARIABLE)
+        raised.clear()
         async with env.serving():
-            return _reward(await env.run_episode(task, vf.ModelContext(MODEL, client)), policy)
+            episode = await env.run_episode(task, vf.ModelContext(MODEL, client))
+        if not episode.ok:
+            raise _failure(raised)
+        return _reward(episode, policy)
 
     return lambda: AgentEnvironment(play)
 
@@ -133,6 +136,24 @@ def _install_nothing() -> None:
     runtime.prepare_uv_script = prepare
 
 
+def _keep_exceptions() -> list[Exception]:
+    """Return a list that gets each exception of an episode. verifiers itself keeps only its text,
+    and gives a reward of 0."""
+    raised: list[Exception] = []
+
+    def keeping(record: Callable[..., Any]) -> Callable[..., Any]:
+        def keep(*arguments: Any) -> Any:
+            raised.append(arguments[-1])
+            return record(*arguments)
+
+        return keep
+
+    trace: Any = import_module("verifiers.v1.trace").Trace
+    env: Any = import_module("verifiers.v1.env")
+    trace.record_error, env._as_error = keeping(trace.record_error), keeping(env._as_error)
+    return raised
+
+
 def _split(tasks: list[Any], eval_every: int) -> dict[str, list[Any]]:
     splits: dict[str, list[Any]] = {"train": [], "eval": []}
     for place, task in enumerate(tasks):
@@ -157,27 +178,28 @@ def _task(tasks: dict[str, list[Any]], row: dict[str, Any]) -> Any:
 
 
 class _Recorded(BadResult):
-    """A killed harness or a slow engine can cause it too. So it is a failed call, and not a
-    reward of 0."""
+    """A killed harness or a slow engine can cause it. So it is a failed call, also at a limit."""
 
     def __init__(self, text: str) -> None:
         Exception.__init__(self, text)
 
 
-def _is_outage(error: Any) -> bool:
-    """Of an exception's causes, verifiers keeps only the traceback."""
-    if error.type in ("SandboxError", "InterceptionError", "TunnelError"):
-        return True
-    status = error.status_code or 0
-    return status == 429 or status >= 500 or bool(UNAVAILABLE.search(error.traceback or ""))
+def _failure(raised: list[Exception]) -> Exception:
+    """The error of a failed episode, as an agent would have raised it."""
+    errors = import_module("verifiers.v1.errors")
+    for error in raised:
+        refused = getattr(error, "status_code", None) == 400  # by the endpoint, at a limit
+        clients = errors.SandboxError, errors.InterceptionError, errors.ProviderError
+        if isinstance(error, clients) and not refused:
+            return ConnectionError(describe_error(error))
+        if always_waits(error):
+            return error
+    if raised and isinstance(raised[0], errors.TaskError | errors.EnvError | errors.ProviderError):
+        return raised[0]
+    return _Recorded("; ".join(map(describe_error, raised)) or "verifiers has failed the episode")
 
 
 def _reward(episode: Any, policy: str) -> float | None:
-    """verifiers reports a failure as data, with a reward of 0."""
-    if not episode.ok:
-        errors = [error for part in (*episode.traces, episode) for error in part.errors]
-        text = "; ".join(f"{error.type}: {error.message}" for error in errors)
-        raise ConnectionError(text) if any(map(_is_outage, errors)) else _Recorded(text)
     trace = next(trace for trace in episode.traces if trace.agent.name == policy)
     if trace.is_timeout:
         raise _Recorded(f"verifiers stopped the episode: {trace.stop_condition}")
