@@ -234,7 +234,7 @@ def test_the_first_of_three_replies_is_enough(load, monkeypatch, then):
         return 1
 
     if then == "raises":
-        with pytest.raises(ModelError, match="tripwire"):
+        with pytest.raises(ValueError, match="tripwire"):
             echo(load(play))
     else:
         assert [text for text, *_ in echo(load(play))[1:]] == ["Sure?"] * (then == "asks")
@@ -247,12 +247,12 @@ def caused(cause):
 
 
 @pytest.mark.parametrize(
-    ("error", "of_model"),
+    ("error", "ends_at_limit"),
     [
         (ValueError("bad \ud800"), True),
         (SystemExit(503), True),
         (ExceptionGroup("tasks", [caused(KeyError())]), True),
-        (httpx.HTTPStatusError("", request=None, response=httpx.Response(404)), True),
+        (httpx.HTTPStatusError("", request=None, response=httpx.Response(404)), False),
         (httpx.HTTPStatusError("", request=None, response=httpx.Response(429)), False),
         (ConnectionResetError(), False),
         (caused(httpx.RemoteProtocolError("no answer")), False),
@@ -261,16 +261,47 @@ def caused(cause):
     ],
 )
 @pytest.mark.parametrize("at_limit", [False, True])
-def test_an_exception_after_a_reply_is_the_models(chatting, error, of_model, at_limit):
+def test_an_exception_is_a_failed_call_except_at_a_limit(chatting, error, ends_at_limit, at_limit):
     def play(create):
         create(messages=[ASK])
         raise error
 
     env = chatting(play)
     env.reset(ROW, 0)
-    with pytest.raises(ModelError if of_model else type(error)) as raised:
+    with pytest.raises(Exception) as raised:
         env.get_reward() if at_limit else env.step(say())
-    assert not of_model or type(error).__name__.encode() in str(raised.value).encode()
+    assert isinstance(raised.value, ModelError) == (at_limit and ends_at_limit)
+    assert error in (raised.value, raised.value.__cause__)
+    if at_limit and ends_at_limit:
+        assert type(error).__name__.encode() in str(raised.value).encode()
+
+
+def test_a_parser_that_refuses_the_empty_reply_has_reached_the_limit(load):
+    class City(openai.BaseModel):
+        name: str
+
+    def play(base_url, api_key):
+        parse = client(base_url, api_key).chat.completions.parse
+        parse(model="", messages=[ASK], response_format=City)
+
+    env = load(play)
+    env.reset(ROW, 0)
+    with pytest.raises(ModelError, match="LengthFinishReasonError"):
+        env.get_reward()
+
+
+def test_a_judge_that_is_down_at_a_limit_is_a_failed_call(chatting):
+    def play(create):
+        try:
+            while True:
+                create(messages=[ASK])
+        except openai.BadRequestError as e:
+            raise ConnectionRefusedError("the judge is down") from e
+
+    env = chatting(play)
+    env.reset(ROW, 0)
+    with pytest.raises(ConnectionRefusedError):
+        env.get_reward()
 
 
 def test_a_caught_timeout_is_not_scored(chatting):

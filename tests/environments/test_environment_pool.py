@@ -13,7 +13,7 @@ from waiting import until
 
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.environments import names
-from torchtitan_rl_ft.environments.pool import CallTimeout, InstanceLost
+from torchtitan_rl_ft.environments.pool import InstanceLost
 from torchtitan_rl_ft.host import process
 from torchtitan_rl_ft.run_folder import START_NUMBER_ENV, ProcessId
 
@@ -168,7 +168,7 @@ async def test_a_hang_is_killed_and_logs_its_stack(tmp_path, capfd):
         child = ProcessId.of(int(await run(instance, CHILD.format(True))))
         hangs = run(instance, "gated()"), run(other, "asyncio.sleep(100)")
         errors = await asyncio.gather(*hangs, return_exceptions=True)
-        assert list(map(type, errors)) == [CallTimeout] * 2 and not child.alive()
+        assert [e.failure.timed_out for e in errors] == [True] * 2 and not child.alive()
     log = capfd.readouterr().err
     assert "in gated" in log and "in sleep" in log
 
@@ -237,9 +237,30 @@ async def test_a_busy_environment_is_awaited_while_episodes_advance(tmp_path):
             await seated.step(reply(), "e", turn)
         seated.release()
         await waiting
-        with pytest.raises(InstanceLost, match="stayed busy.*full"):
+        with pytest.raises(InstanceLost, match="stays busy.*full"):
             await started(pool)
     assert not (tmp_path / "seat").exists()  # the pool closes the episodes that still run
+
+
+async def test_the_control_repeats_a_reset_beside_the_last_worker(tmp_path, monkeypatch):
+    monkeypatch.setattr("torchtitan_rl_ft.plugins.controls.FRESH_S", 0)
+    async with opened(tmp_path, CODE, factory="@Own", workers=1) as pool:
+        assert not await pool.control.works()
+        await started(pool, row=ROW | {"code": "assert not (HERE / 'down').exists()"})
+        assert await pool.control.works()
+        (tmp_path / "down").touch()
+        assert not await pool.control.works()
+        assert len(names.find(tmp_path / "run", names.IDLE, names.PLAYING)) == 1
+
+
+async def test_the_control_takes_only_a_free_seat_and_leaves_it(tmp_path, monkeypatch):
+    monkeypatch.setattr("torchtitan_rl_ft.plugins.controls.FRESH_S", 0)
+    code = CODE.replace("if self.seat:", "if self.seat and not time.sleep(0.2):")
+    async with opened(tmp_path, code, factory="@OneSeat") as pool:
+        seated = await started(pool)
+        assert not await pool.control.works()
+        seated.release()
+        assert await pool.control.works() and not (tmp_path / "seat").exists()
 
 
 async def test_a_kill_during_the_first_import_is_survived(tmp_path):

@@ -135,16 +135,15 @@ async def test_a_worker_answers_pings_while_another_waits_for_its_session(url, t
         second.release()
 
 
-async def test_a_server_that_has_only_raised_counts_as_broken(url, tmp_path):
+async def test_a_server_that_has_only_raised_gets_a_warning(url, tmp_path):
     async with opened(tmp_path, "", factory=f"{url}/walk") as pool:
         walk = await pool.acquire()
         await walk.reset(ROW, 0)
         await walk.step(move(*["up"] * 32), "episode", 1)  # the model's mistake
-        assert not pool.tools_broken
+        assert not pool.warnings
         await walk.step(move(*["left"] * 32), "episode", 2)
-        assert pool.tools_broken.endswith("failed on the server: There is a wall.")
-        await walk.step(move("right"), "episode", 3)
-        assert not pool.tools_broken
+        first, again = pool.warnings
+        assert "failed on the server: There is a wall." in first and "failed in all" in again
         walk.release()
 
 
@@ -154,7 +153,7 @@ async def test_a_lost_server_raises_and_is_then_waited_for(connect):
         await walk.reset(ROW, 0)
     with pytest.raises(ConnectionError, match="lost the connection"):
         await walk.step(move("right"))
-    with pytest.raises(Busy, match="cannot connect"):
+    with pytest.raises(ConnectionError, match="cannot connect"):
         await walk.reset(ROW, 0)
 
 

@@ -15,7 +15,6 @@ from tool_models import save_tool_model
 from torchtitan_rl_ft import cli
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.environments.pool import EnvironmentPool, InstanceLost
-from torchtitan_rl_ft.plugins.protocols import Prompt, Response
 
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(INSTALL_S + 120)]
 
@@ -64,7 +63,7 @@ async def play(pool, *replies, seed=0, **row):
         for turn, reply in enumerate(replies, 1):
             message = {"content": reply} if isinstance(reply, str) else reply
             steps.append(await instance.step({"role": "assistant", **message}, "episode", turn))
-        last, _ = await instance.finish(Prompt(""), Response("", [], "stop"))
+        last = await instance.get_reward()
         return prompt, steps, sum(step.reward or 0 for step in steps) + (last or 0)
     finally:
         instance.release()

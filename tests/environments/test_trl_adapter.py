@@ -107,10 +107,12 @@ async def test_a_class_with_tools_options_and_rewards(tmp_path):
         assert not (await instance.step(reply(call("step", by=5)), "e", 2)).done
         await instance.restore(step.snapshot)
         assert (await instance.step({"role": "assistant", "content": "12"}, "e", 2)).done
-        reward, scores = await instance.finish(Prompt("Go."), RESPONSE)
-        doubled, raised, late = scores.values()
-        assert (reward, doubled) == (12, Score(28))
-        assert "AttributeError" in raised.error and "rl.reward_timeout_s" in late.error
+        doubled, raises, hangs = pool.hosted_rewards
+        assert await instance.get_reward() == 12
+        assert "AttributeError" in (await instance.score(raises, Prompt("Go."), RESPONSE)).error
+        assert await instance.score(doubled, Prompt("Go."), RESPONSE) == Score(28)
+        with pytest.raises(InstanceLost, match="rl.reward_timeout_s"):
+            await instance.score(hangs, Prompt("Go."), RESPONSE)
 
 
 async def test_errors_are_observations_and_only_those_of_tools_warn(tmp_path):
@@ -133,7 +135,7 @@ async def test_a_dict_of_factories_without_prompts(tmp_path):
         probed, new = await pool.acquire(), await pool.acquire()
         row = {"prompt": [], "environment": "dice"}
         assert await probed.reset(row, 1) == await new.reset(row, 1) != await new.reset(row, 2)
-        assert await new.finish(Prompt(""), RESPONSE) == (None, {})
+        assert await new.get_reward() is None
         messages, _ = await new.reset({"prompt": [system], "environment": "counter"}, 1)
         assert messages == [system, {"role": "user", "content": " 1 ['prompt']"}]
         with pytest.raises(InstanceLost, match="'counter' or 'dice' in the column"):

@@ -10,7 +10,6 @@ from torchtitan_rl_ft.chaos import faults
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.environments import names
 from torchtitan_rl_ft.environments.pool import InstanceLost
-from torchtitan_rl_ft.plugins.protocols import Prompt, Response
 
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(INSTALL_S + 180)]
 
@@ -38,10 +37,6 @@ async def begin(pool, split="eval", index=0):
     return instance, question["content"], tools
 
 
-async def reward(instance):
-    return (await instance.finish(Prompt(""), Response("", [], "stop")))[0]
-
-
 async def test_an_episode_with_a_tool_replays_after_a_kill(capitals, tmp_path):
     async with capitals({"taskset.task.atlas.colocated": False}) as pool:
         lost, *start = await begin(pool)
@@ -56,7 +51,7 @@ async def test_an_episode_with_a_tool_replays_after_a_kill(capitals, tmp_path):
         instance, *again = await begin(pool)
         assert again == start and await instance.step(LOOK, "e", 1) == step
         assert (await instance.step({"role": "assistant", "content": "Oslo"}, "e", 2)).done
-        assert await reward(instance) == 2 - 2 * 0.25
+        assert await instance.get_reward() == 2 - 2 * 0.25
         assert pool.warnings == []
     assert not (tmp_path / ".local").exists(), "verifiers has installed uv"
 
@@ -65,17 +60,30 @@ async def test_held_out_tasks_a_limit_and_a_broken_reward(capitals):
     async with capitals({}) as pool:
         cut, first, _ = await begin(pool, "train", 0)
         assert not (await cut.step(LOOK, "e", 1)).done
-        assert await reward(cut) == -2 * 0.25  # the second reply is empty
+        assert await cut.get_reward() == -2 * 0.25  # the second reply is empty
         cut.release()
 
         dropped, second, _ = await begin(pool, "train", 3)
         dropped.release()
 
         broken, held_out, _ = await begin(pool, "eval", 1_000_000_001)
-        with pytest.raises(InstanceLost, match="the grader is down"):
+        with pytest.raises(InstanceLost, match="no grade") as lost:
             await broken.step({"role": "assistant", "content": "break"}, "e", 1)
+        assert not lost.value.failure.blameless  # although its text names a network error
         assert ({first, second}, held_out) == ({"Peru", "Italy"}, "Norway")
         assert pool.warnings == []
+
+
+async def test_a_reward_that_fails_at_a_limit(capitals):
+    """Its errors are judged by their class, as those of any agent."""
+    async with capitals({"taskset.task.at_limit": "break"}) as pool:
+        cut, *_ = await begin(pool)
+        assert await cut.get_reward() is None and "no grade" in cut.model_error
+    async with capitals({"taskset.task.at_limit": "disconnect"}) as pool:
+        cut, *_ = await begin(pool)
+        with pytest.raises(InstanceLost, match="the grader is down") as lost:
+            await cut.get_reward()
+        assert lost.value.failure.blameless
 
 
 @pytest.mark.parametrize(

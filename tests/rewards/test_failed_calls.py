@@ -8,10 +8,10 @@ from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
-
-from torchtitan_rl_ft.plugins import outages
 from torchtitan_rl_ft.plugins.network import Contact
 from torchtitan_rl_ft.rewards.culprits import GroupScoring
+
+from torchtitan_rl_ft.plugins import outages
 from torchtitan_rl_ft.rewards.scores import Score
 
 JUDGE = ("judge:443",)

@@ -9,11 +9,11 @@ from pathlib import Path
 
 import pytest
 from rollout_parts import context
+from torchtitan_rl_ft.plugins.outages import Outages
 
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.models.tiny import make_tiny_model
-from torchtitan_rl_ft.plugins.outages import Outages
 from torchtitan_rl_ft.plugins.protocols import Prompt, Response
 from torchtitan_rl_ft.rewards.filters import InProcessFilter, WorkerFilter
 from torchtitan_rl_ft.rewards.questions import NoJudge, answering

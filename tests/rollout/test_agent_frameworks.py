@@ -92,6 +92,7 @@ class ScriptedJob(EpisodeJob):
             environment__agent=f"{FAKES}/frameworks/{framework}.py:play",
             environment__python=str(agent_frameworks()),
             environment__options__names=list(AGENTS[framework]),
+            environment__error_reward="lowest",
             environment__max_turns=6,
             environment__max_reply_tokens=200,
             rl__groups_per_step=len(AGENTS[framework]),

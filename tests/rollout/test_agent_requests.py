@@ -69,8 +69,8 @@ async def test_the_order_of_arrival_changes_no_sample_even_in_a_replay(tmp_path)
     assert sorted(one.model.seen) == sorted(other.model.seen)
 
 
-async def test_a_refusal_that_repeats_is_not_blamed_on_the_model(tmp_path):
-    batch = await agent_job(tmp_path, "refused").batch()
+async def test_a_refused_request_never_gets_the_error_reward(tmp_path, soon_rare):
+    batch = await agent_job(tmp_path, "refused", environment__error_reward=-2).batch()
     np.testing.assert_equal(batch.arrays["rewards"], [-1, np.nan, -1])
 
 

@@ -5,30 +5,28 @@ import asyncio
 import numpy as np
 import pytest
 from episode_hosts import GAME, EpisodeJob
-from local_service import Service
 from waiting import until
 
 from torchtitan_rl_ft.config.errors import ConfigError
-from torchtitan_rl_ft.plugins import outages
 from torchtitan_rl_ft.plugins.protocols import Prompt
-from torchtitan_rl_ft.rollout import environment_episode
+from torchtitan_rl_ft.rollout.serving_client import GenerationFailed
 from torchtitan_rl_ft.rollout.starvation import NothingToLearn
 
-pytestmark = [pytest.mark.extended, pytest.mark.alone]
+pytestmark = [pytest.mark.extended, pytest.mark.usefixtures("short_pauses")]
 
+PENALTY = {"environment__error_reward": -1}
 SANDBOX = """
-import builtins, os, socket
+import builtins, subprocess
 
 def use(where):
-    # Its protocol is not HTTP, so only the error shows how a call has ended.
-    if port := os.environ.get("SANDBOX_PORT"):
-        socket.create_connection(("127.0.0.1", int(port))).close()
     try:
         error, *places = (HERE / "down").read_text().split()
     except (FileNotFoundError, ValueError):
         return
     if where in places:
         time.sleep(600 * (error == "hang"))
+        if error == "subprocess":
+            subprocess.run(["false"], check=True)
         if error == "wrapped":
             raise RuntimeError("the sandbox is away") from ConnectionResetError()
         raise getattr(builtins, error)("the sandbox is away")
@@ -50,8 +48,6 @@ class Sandbox(Game):
         return super().reset()
 
     def add(self, sample: int, turn: int, call_id: str) -> str:
-        if (HERE / f"kills-{self.task}").exists():
-            (HERE / "down").write_text("ConnectionError reset step")
         use("step")
         use(f"step-{self.task}")
         return super().add(sample, turn, call_id)
@@ -69,8 +65,6 @@ class UnseededSandbox(Sandbox):
 
 
 class SandboxJob(EpisodeJob):
-    pauses = 0
-
     def down(self, where, error="ConnectionError"):
         (self.folder / "down").write_text(f"{error} {where}")
         if where == "constructor":  # or no new instance would be needed
@@ -79,33 +73,21 @@ class SandboxJob(EpisodeJob):
     def up(self):
         (self.folder / "down").unlink(missing_ok=True)
 
-    async def up_after(self, pauses=4):
-        pauses += self.pauses
-        await until(lambda: self.pauses >= pauses, timeout_s=60)
+    async def up_after(self, failures=6):
+        failures += len(self.failures)
+        await until(lambda: len(self.failures) >= failures, timeout_s=60)
         self.up()
 
 
 @pytest.fixture
-def sandbox(tmp_path, monkeypatch):
-    wait = outages.Call._wait
-
+def sandbox(tmp_path, failures):
     def make(source="Sandbox", folder="job", **keys):
         job = SandboxJob(tmp_path / folder, source, rl__samples_per_prompt=2, **keys)
         (job.folder / "game.py").write_text(GAME + SANDBOX)
-
-        async def counted(*arguments):
-            job.pauses += 1
-            return await wait(*arguments)
-
-        monkeypatch.setattr(outages.Call, "_wait", counted)
+        job.failures = failures
         return job
 
-    monkeypatch.setattr(environment_episode, "pause", lambda attempt: asyncio.sleep(0))
-    monkeypatch.setattr(outages, "FIRST_WARNING_S", 0.01)
-    monkeypatch.setattr(outages, "LONGEST_PAUSE_S", 0.03)
-    with Service(lambda path: 200) as service:
-        monkeypatch.setenv("SANDBOX_PORT", service.address.partition(":")[2])
-        yield make
+    return make
 
 
 async def fail_in_step_2(job, host, *how):
@@ -124,15 +106,14 @@ async def whole_batch(host, groups, dropped=0):
 @pytest.mark.parametrize(
     ("where", "error", "keys"),
     [
-        ("constructor", "ConnectionError", {}),
-        ("constructor", "RuntimeError", {}),
-        ("reset", "wrapped", {"environment__workers": 1}),
-        ("step", "wrapped", {}),
+        ("constructor", "RuntimeError", PENALTY),
+        ("reset", "subprocess", PENALTY | {"environment__workers": 1}),
+        ("step", "wrapped", PENALTY),
         ("step", "ConnectionError", {"environment__workers": 1}),
         ("step", "ConnectionError", {"environment__recovery": "resume"}),
         ("step", "ConnectionError", {"environment__recovery": "abandon"}),
         ("step", "hang", {"environment__timeout_s": 2}),
-        ("reward", "TimeoutError", {"rl__max_prompt_failures": 1}),
+        ("reward", "subprocess", {}),
     ],
 )
 async def test_an_outage_leaves_no_trace_on_the_only_prompt(sandbox, where, error, keys):
@@ -143,24 +124,25 @@ async def test_an_outage_leaves_no_trace_on_the_only_prompt(sandbox, where, erro
     job = sandbox(**keys)
     async with job.running(steps=2) as host:
         await fail_in_step_2(job, host, where, error)
-        await job.up_after()
+        await job.up_after(2 if error == "hang" else 6)
         np.testing.assert_equal((await whole_batch(host, {2})).arrays, calm.arrays)
-    assert job.warnings and all("has been unavailable" in text for text in job.warnings)
+    assert not job.warnings
 
 
 @pytest.mark.parametrize(
     ("where", "error", "recovery"),
     [
         ("reset", "RuntimeError", "replay"),
+        ("reward", "subprocess", "replay"),
         ("reward", "OSError", "abandon"),
         ("step", "hang", "abandon"),
     ],
 )
-async def test_any_error_is_an_outage_if_it_suddenly_meets_all(sandbox, where, error, recovery):
+async def test_a_common_failure_is_never_given_up(sandbox, soon_rare, where, error, recovery):
     job = sandbox(rl__groups_per_step=4, environment__recovery=recovery, environment__timeout_s=3)
     async with job.running(steps=2) as host:
         await fail_in_step_2(job, host, where, error)
-        await job.up_after(12)
+        await job.up_after(12 if error == "hang" else 48)
         batch = await whole_batch(host, {5, 6, 7, 8})
     assert batch.arrays["rewards"].tolist() == [3, 6] * 4
 
@@ -177,12 +159,22 @@ async def test_outages_before_and_after_the_first_success(sandbox, source):
         await whole_batch(host, {3, 4})
 
 
-async def test_a_sandbox_that_never_answers_is_bad_input(sandbox):
-    job = sandbox(rl__groups_per_step=2, environment__outage_timeout_s=0.5)
-    job.down("reset")
+@pytest.mark.parametrize(
+    ("source", "where", "recovery"),
+    [
+        ("Sandbox", "reset", "replay"),
+        ("UnseededSandbox", "step", "replay"),
+        ("UnseededSandbox", "reward", "replay"),
+        ("Sandbox", "reward", "abandon"),
+    ],
+)
+async def test_a_sandbox_that_never_answers_is_bad_input(sandbox, source, where, recovery):
+    """Episodes that start over get replies and observations, which must not prolong the wait."""
+    job = sandbox(source, environment__outage_timeout_s=2, environment__recovery=recovery)
+    job.down(where)
     with pytest.raises(ConfigError, match="is away"):
         async with job.running() as host:
-            await host.task
+            await asyncio.wait_for(host.task, 60)
 
 
 async def test_an_evaluation_waits_too(sandbox, monkeypatch):
@@ -199,7 +191,7 @@ async def test_an_evaluation_waits_too(sandbox, monkeypatch):
 @pytest.mark.parametrize("where", ["constructor", "step"])
 async def test_a_permanent_outage_ends_the_job_and_a_resume_waits(sandbox, where):
     job = sandbox(environment__outage_timeout_s=0.2, rl__groups_per_step=2)
-    message = "unavailable for 0.2 s.*is away"
+    message = r"is away.* for 0.2 s \(environment.outage_timeout_s\)"
     async with job.running(steps=2) as host:
         await fail_in_step_2(job, host, where)
         with pytest.raises(NothingToLearn, match=message):
@@ -208,42 +200,52 @@ async def test_a_permanent_outage_ends_the_job_and_a_resume_waits(sandbox, where
         async with job.running(steps=2) as host:
             await host.task
     del job.keys["environment__outage_timeout_s"]
-    repair = asyncio.create_task(job.up_after(2))
+
+    async def repair_when_it_waits():
+        await until(lambda: job.warnings or job.failures, timeout_s=60)
+        job.up()
+
+    job.warnings.clear()
+    job.failures.clear()
+    repair = asyncio.create_task(repair_when_it_waits())
     async with job.running(steps=2) as host:
         await repair
         await whole_batch(host, {3, 4})
 
 
-@pytest.mark.parametrize("is_local", [False, True])
-@pytest.mark.parametrize("how", [("reset-q1", "KeyError"), ("step-q1", "ConnectionError")])
-async def test_a_prompt_that_breaks_its_environment_is_dropped(sandbox, monkeypatch, how, is_local):
-    if is_local:
-        monkeypatch.delenv("SANDBOX_PORT")
-    job = sandbox(environment__workers=1, environment__outage_timeout_s=0.5)
+@pytest.mark.parametrize(
+    ("source", "where", "error"),
+    [
+        ("Sandbox", "reset-q1", "KeyError"),
+        ("Sandbox", "step-q1", "ConnectionError"),
+        ("UnseededSandbox", "step-q1", "ConnectionError"),
+    ],
+)
+async def test_a_prompt_that_breaks_its_environment_is_dropped(
+    sandbox, soon_rare, source, where, error
+):
+    job = sandbox(source, environment__workers=1, **PENALTY)
     async with job.running(steps=2) as host:
-        await fail_in_step_2(job, host, *how)
+        await fail_in_step_2(job, host, where, error)
         await whole_batch(host, {3}, dropped=1)
-    assert bool(job.pauses) == ("ConnectionError" in how or not is_local)
+        assert host.context.waits.samples == 0
+    assert [error in event["cause"] for event in host.kinds("unscored")] == [True] * 2
 
 
-async def test_a_first_prompt_that_never_connects_is_dropped_at_the_limit(sandbox):
-    job = sandbox(environment__outage_timeout_s=0.2)
+async def test_a_first_prompt_that_never_connects_is_dropped(sandbox, soon_rare):
+    job = sandbox()
     job.down("step-q0")
     async with job.running() as host:
         await whole_batch(host, {2}, dropped=1)
 
 
-async def test_a_prompt_that_takes_the_sandbox_down_is_dropped_alone(sandbox):
-    job = sandbox(rl__groups_per_step=2, environment__outage_timeout_s=8)
-    (job.folder / "kills-q2").touch()
-
-    async def restart():
-        while True:
-            await job.up_after(1)
-
-    async with job.running(steps=2) as host:
-        restarting = asyncio.create_task(restart())
-        await host.batch(60)
-        await host.train()
-        await whole_batch(host, {4, 5}, dropped=1)
-        restarting.cancel()
+async def test_an_episode_of_a_dropped_group_waits_no_more(tmp_path):
+    job = EpisodeJob(tmp_path)
+    (tmp_path / "exit-1").touch()
+    job.model.stalls = lambda request, turn: turn == 2
+    async with job.running() as host:
+        await until(lambda: host.context.waits.samples == 1, timeout_s=60)
+        job.model.fail = lambda r: GenerationFailed("no") if r.affinity == "group-1" else None
+        job.model.stalls = lambda request, turn: request.affinity != "group-1"
+        await until(lambda: host.kinds("drop") and job.model.stalled, timeout_s=60)
+        assert host.context.waits.samples == 0

@@ -1,7 +1,5 @@
 """Tools and environments whose real HTTP service fails, or refuses what the model asks."""
 
-import asyncio
-import threading
 from collections import Counter
 
 import numpy as np
@@ -10,17 +8,20 @@ from episode_hosts import CALLS, GAME, EpisodeJob
 from local_service import Service
 from waiting import until
 
-from torchtitan_rl_ft.plugins import outages
+pytestmark = pytest.mark.usefixtures("short_pauses")
 
+PENALTY = {"environment__error_reward": -1}
+ABANDON = {"environment__recovery": "abandon"}
 SOURCE = """
-import json, urllib.error, urllib.request
+import json, subprocess, sys, urllib.request
 
 def ask(sample, turn):
-    try:
-        body = urllib.request.urlopen(f"{os.environ['SANDBOX']}/{sample}/{turn}")
-    except urllib.error.HTTPError as e:
-        body = e  # as a client that does not check the status
-    with body:
+    url = f"{os.environ['SANDBOX']}/{sample}/{turn}"
+    if os.environ.get("SANDBOX_CLIENT") == "subprocess":
+        program = "import sys, urllib.request as r; print(r.urlopen(sys.argv[1]).read().decode())"
+        body = subprocess.check_output([sys.executable, "-S", "-c", program, url])
+        return json.loads(body)["score"]
+    with urllib.request.urlopen(url) as body:
         return json.load(body)["score"]
 
 class Tool(Game):
@@ -54,8 +55,6 @@ def sandbox(monkeypatch):
         service.answers = {}
         monkeypatch.setenv("SANDBOX", service.url)
         monkeypatch.setenv("no_proxy", "*")
-        monkeypatch.setattr(outages, "FIRST_WARNING_S", 1)
-        monkeypatch.setattr(outages, "BLIP_S", 0.5)
         yield service
 
 
@@ -69,87 +68,65 @@ def rewards(batch):
     return batch.arrays["rewards"].tolist()
 
 
-@pytest.mark.parametrize(
-    ("source", "status", "recovery"),
-    [
-        ("Tool", 500, "replay"),
-        pytest.param("Steps", 500, "abandon", marks=pytest.mark.extended),
-        pytest.param("Steps", 429, "replay", marks=pytest.mark.extended),
-        pytest.param("Steps", "hangs", "replay", marks=pytest.mark.extended),
-        pytest.param("Steps", (200, {"error": "busy"}), "replay", marks=pytest.mark.extended),
-    ],
-)
-async def test_an_outage_that_the_client_hides_costs_only_time(
-    tmp_path, sandbox, source, status, recovery
-):
-    keys = {"environment__timeout_s": 3} if status == "hangs" else {}
-    job = job_of(tmp_path, source, environment__recovery=recovery, **keys)
+async def second_batch(job, sandbox, failures, status):
+    """The sandbox answers with `status` until each episode has failed twice."""
     async with job.running(steps=2) as host:
         await host.batch(60)
         sandbox.answers["all"] = status
         await host.train()
-        await until(lambda: any("unavailable" in text for text in job.warnings), timeout_s=30)
-        await asyncio.sleep(1)
+        await until(lambda: status == 200 or len(failures) >= 12, timeout_s=60)
         sandbox.answers.clear()
-        assert rewards(await host.batch(60)) == [CALLS] * 6
-
-
-@pytest.mark.parametrize("status", [400, pytest.param(404, marks=pytest.mark.extended)])
-async def test_a_tool_shows_a_refusal_to_the_model_and_does_not_repeat_it(
-    tmp_path, sandbox, status
-):
-    sandbox.answers["/1/2"] = status
-    assert rewards(await job_of(tmp_path, "Tool").batch()) == [CALLS, CALLS - 1, CALLS] * 2
-    assert set(Counter(path for _, path in sandbox.requests).values()) == {2}
+        return await host.batch(60)
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("recovery", ["replay", "abandon"])
-@pytest.mark.parametrize("answer", [400, 404, (200, {"score": 0})])
-async def test_a_step_that_raises_for_a_refusal_or_a_verdict_is_scored(
-    tmp_path, sandbox, answer, recovery
+async def test_an_outage_behind_a_subprocess_leaves_no_trace(
+    tmp_path, sandbox, failures, soon_rare, monkeypatch
 ):
-    sandbox.answers[f"/1/{CALLS}"] = answer
-    job = job_of(tmp_path, "Steps", environment__recovery=recovery)
-    assert rewards(await job.batch()) == [CALLS, 0, CALLS] * 2
+    calm = await second_batch(job_of(tmp_path / "calm", "Steps"), sandbox, failures, 200)
+    monkeypatch.setenv("SANDBOX_CLIENT", "subprocess")
+    batch = await second_batch(job_of(tmp_path / "job", "Steps"), sandbox, failures, 503)
+    np.testing.assert_equal(batch.arrays, calm.arrays)
+    assert all("CalledProcessError" in error for error in failures)
+
+
+@pytest.mark.parametrize(
+    ("source", "status", "keys"),
+    [
+        ("Tool", 500, PENALTY),
+        pytest.param("Steps", 429, PENALTY | ABANDON, marks=pytest.mark.extended),
+        pytest.param("Steps", (200, {"error": "busy"}), {}, marks=pytest.mark.extended),
+    ],
+)
+async def test_an_outage_costs_only_time(tmp_path, sandbox, failures, source, status, keys):
+    batch = await second_batch(job_of(tmp_path, source, **keys), sandbox, failures, status)
+    assert rewards(batch) == [CALLS] * 6 and batch.meta["episodes/call_errors"] == 0
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("recovery", ["replay", "abandon"])
+@pytest.mark.parametrize("keys", [{}, ABANDON])
+async def test_a_step_that_raises_for_a_verdict_gets_the_users_reward(tmp_path, sandbox, keys):
+    sandbox.answers[f"/1/{CALLS}"] = 200, {"score": 0}
+    batch = await job_of(tmp_path, "Steps", **PENALTY, **keys).batch()
+    assert rewards(batch) == [CALLS, -1, CALLS] * 2
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(
+    ("source", "answer", "keys"),
+    [
+        ("Steps", 500, PENALTY),
+        ("Steps", 500, PENALTY | ABANDON),
+        ("Tool", 404, PENALTY | ABANDON),
+        ("Steps", "hangs", ABANDON | {"environment__timeout_s": 2}),
+    ],
+)
 async def test_a_service_that_fails_for_a_few_episodes_leaves_them_unscored(
-    tmp_path, sandbox, monkeypatch, recovery
+    tmp_path, sandbox, soon_rare, source, answer, keys
 ):
-    monkeypatch.setattr(outages, "FEW", 1 / 3)
-    sandbox.answers[f"/1/{CALLS}"] = 500
-    batch = await job_of(tmp_path, "Steps", environment__recovery=recovery).batch()
+    """A request that has reached the service may have had its effect."""
+    sandbox.answers[f"/1/{CALLS}"] = answer
+    batch = await job_of(tmp_path, source, **keys).batch()
     np.testing.assert_equal(rewards(batch), [CALLS, np.nan, CALLS] * 2)
-    if recovery == "abandon":
-        assert set(Counter(path for _, path in sandbox.requests).values()) == {2}
-
-
-@pytest.mark.extended
-@pytest.mark.parametrize("turn", [1, CALLS])
-async def test_programs_that_hang_a_healthy_sandbox_do_not_end_the_job(tmp_path, sandbox, turn):
-    """They are more than a few, and no other call is left when they time out."""
-    sandbox.answers[f"/1/{turn}"] = "hangs"
-    batch = await job_of(tmp_path, "Steps", environment__timeout_s=2).batch()
-    np.testing.assert_equal(rewards(batch), [CALLS, np.nan, CALLS] * 2)
-
-
-@pytest.mark.extended
-async def test_an_answer_from_before_an_outage_shows_nothing(tmp_path, sandbox):
-    """The first request is slow, and all later ones get an error in the body."""
-    first, is_over = threading.Lock(), threading.Event()
-
-    def answer(path):
-        if first.acquire(blocking=False):
-            is_over.wait(2)
-        elif not is_over.is_set():
-            return 200, {"error": "busy"}
-        return 200
-
-    sandbox.answer = answer
-    async with job_of(tmp_path, "Steps").running() as host:
-        await asyncio.sleep(10)
-        is_over.set()
-        assert rewards(await host.batch(60)) == [CALLS] * 6
+    repeats = set(Counter(path for _, path in sandbox.requests).values()) != {2}
+    assert repeats == ("environment__recovery" not in keys)

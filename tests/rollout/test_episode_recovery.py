@@ -35,7 +35,7 @@ async def test_a_recovery_leaves_no_trace(tmp_path, source, recovery, runs):
 
 @pytest.mark.parametrize("what", ["workers", "rollout"])
 async def test_an_abandoned_episode_repeats_nothing_and_is_not_trained(tmp_path, what):
-    job = EpisodeJob(tmp_path, environment__recovery="abandon", rl__max_reward_failures=1)
+    job = EpisodeJob(tmp_path, environment__recovery="abandon")
     batch, events = await lose(job, what)
     assert set(batch.arrays["group_ids"]) == {2} and len(events("drop")) == 1
     assert job.runs() == {(1, 1): 6, (2, 1): 6, (3, 1): 3}

@@ -7,7 +7,7 @@ import signal
 
 import pytest
 from episode_checks import rows
-from episode_hosts import CallingModel, EpisodeJob
+from episode_hosts import COUNT_MESSAGES, CallingModel, EpisodeJob
 from kept_responses import trained_responses
 from lost_episodes import lose, never
 from support.tool_models import TOOL_CHATML, call_text, reply_ids, save_tool_model
@@ -135,7 +135,7 @@ async def lose_at_every_turn(job, what):
 
 
 async def test_each_reply_is_in_one_row(tmp_path):
-    job = agent_job(tmp_path, rl__reward="episode_hosts:count_messages")
+    job = agent_job(tmp_path, rl__reward=COUNT_MESSAGES)
     async with job.running() as host:
         await host.batch(30)
         batch = await host.train(publish=False)
@@ -210,18 +210,18 @@ async def test_a_long_result_is_also_shortened_in_a_later_prompt(tmp_path):
     assert last["prompt"][2]["content"] == parent["messages"][1]["content"]
 
 
-async def test_a_later_prompt_that_the_template_refuses_is_scored(tmp_path):
-    job = agent_job(tmp_path)
+async def test_a_later_prompt_that_the_template_refuses_is_a_failed_call(tmp_path):
+    job = agent_job(tmp_path, environment__error_reward="lowest")
     refusal = "{% if messages[0].content == 'Sum up' %}{{ raise_exception('no sums') }}{% endif %}"
     save_tool_model(tmp_path / "model", refusal + TOOL_CHATML)
     assert_each_reply_trains_once_after_its_input(await job.batch(), job.model)
     for line in transcripts(job):
-        assert (line["outcome"], line["reward"], line["recoveries"]) == ("error", 0, 0)
+        assert (line["outcome"], line["reward"], line["recoveries"]) == ("error", 0, 1)
         assert "no sums" in line["error"]
 
 
 @pytest.mark.extended
-async def test_episodes_with_rows_outlast_an_outage(tmp_path):
+async def test_episodes_with_rows_outlast_an_outage(tmp_path, short_pauses):
     job, refused = agent_job(tmp_path), tmp_path / "refused"
     async with job.running(steps=2) as host:
         await host.batch(120)
@@ -229,7 +229,7 @@ async def test_episodes_with_rows_outlast_an_outage(tmp_path):
         (tmp_path / "down").touch()
         (tmp_path / "slow").write_text("north")
         await host.train()
-        await until(lambda: len(refused.read_text()) > 9, timeout_s=120)  # more than all tries
+        await until(lambda: len(refused.read_text()) > 9, timeout_s=120)
         (tmp_path / "down").unlink()
         await host.batch(120)
     assert [(t["outcome"], t["restarts"]) for t in transcripts(job)] == [("done", 0)] * 6

@@ -89,13 +89,13 @@ async def test_the_trace_tells_kept_work_from_lost(tmp_path, salt, tokens):
 
 
 @pytest.mark.extended
-async def test_an_evaluation_counts_failed_episodes_as_wrong(tmp_path, monkeypatch):
+async def test_an_evaluation_shows_failed_episodes(tmp_path, monkeypatch):
     tasks = ["works", "breaks", "hangs", "long", "works"]
     prompts = [Prompt("q", task, index=i, raw="q") for i, task in enumerate(tasks)]
     monkeypatch.setattr(Questions, "held_out", lambda self, n: prompts, raising=False)
-    limits = {"environment__timeout_s": 3, "environment__timeout_reward": 0.5}
+    limits = {"environment__timeout_s": 1.5, "environment__timeout_reward": 0.5}
     job = EpisodeJob(
-        tmp_path, "Quiz", rl__eval_prompts=5, environment__outage_timeout_s=3, **limits
+        tmp_path, "Quiz", rl__eval_prompts=5, environment__outage_timeout_s=6, **limits
     )
     (tmp_path / "game.py").write_text(QUIZ)
     async with job.running(steps=0) as host:

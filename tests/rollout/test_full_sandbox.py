@@ -1,4 +1,4 @@
-"""Episodes wait for a server with few places, whose client knows nothing of `Busy`."""
+"""Episodes wait for a server with few places, whatever their client raises."""
 
 import asyncio
 import contextlib
@@ -6,14 +6,16 @@ import contextlib
 import numpy as np
 import pytest
 from episode_hosts import GAME, EpisodeJob
+from waiting import until
 
 from torchtitan_rl_ft.config.errors import ConfigError
-from torchtitan_rl_ft.plugins import outages
+from torchtitan_rl_ft.plugins import retries
 
-pytestmark = pytest.mark.extended
+pytestmark = [pytest.mark.extended, pytest.mark.usefixtures("short_pauses")]
 
 CLIENTS = """
 import socket
+from torchtitan_rl_ft import Busy
 
 class PerEpisode(Game):
     session = None
@@ -22,9 +24,12 @@ class PerEpisode(Game):
         session = socket.create_connection(("127.0.0.1", PORT))
         if not (answer := session.recv(1)):
             raise ConnectionError("the server hung up")
+        if answer == b"?":
+            raise Busy("no free sandbox")
         if answer != b"+":
             raise RuntimeError("no free sandbox")
         self.session = session
+        time.sleep(BOOT_S)
 
     def reset(self, prompt):
         assert prompt[-1]["content"] not in BAD_ROWS, "a bad row"
@@ -46,7 +51,7 @@ class PerInstance(PerEpisode):
 
 
 @contextlib.asynccontextmanager
-async def served(folder, source, places, refusal=b"-", bad_rows=(), **keys):
+async def served(folder, source, places, refusal=b"-", bad_rows=(), boot_s=0, **keys):
     job, sessions = EpisodeJob(folder, source, rl__groups_per_step=2, **keys), set()
     job.refused = 0
 
@@ -62,46 +67,77 @@ async def served(folder, source, places, refusal=b"-", bad_rows=(), **keys):
         writer.close()
 
     async with await asyncio.start_server(serve, "127.0.0.1", 0) as server:
-        settings = f"PORT, BAD_ROWS = {server.sockets[0].getsockname()[1]}, {bad_rows}"
+        port = server.sockets[0].getsockname()[1]
+        settings = f"PORT, BAD_ROWS, BOOT_S = {port}, {bad_rows}, {boot_s}"
         (folder / "game.py").write_text(GAME + CLIENTS + settings)
-        # The first episodes keep their places for more tries than a failing reset would get.
         job.model.stalls = lambda request, turn: job.refused < 8
         yield job
 
 
 @pytest.mark.parametrize(
     ("source", "places", "refusal"),
-    [("PerEpisode", 1, b"-"), ("PerEpisode", 2, b""), ("PerInstance", 2, b"-")],
+    [
+        ("PerEpisode", 1, b"-"),
+        ("PerEpisode", 2, b""),
+        ("PerEpisode", 1, b"?"),
+        ("PerInstance", 2, b"-"),
+    ],
 )
 async def test_a_full_server_costs_only_time(tmp_path, source, places, refusal):
     calm = await EpisodeJob(tmp_path / "calm", rl__groups_per_step=2).batch()
-    async with served(tmp_path, source, places, refusal) as job, job.running() as host:
+    sandbox = served(tmp_path, source, places, refusal, environment__error_reward=-1)
+    async with sandbox as job, job.running() as host:
         batch = await host.batch(90)
         assert not host.kinds("drop") and batch.meta["episodes/recoveries"] == 0
     np.testing.assert_equal(batch.arrays, calm.arrays)
-    (warning,) = job.warnings
-    assert "set environment.workers" in warning
+    assert job.refused >= 8 and not job.warnings
 
 
-async def test_a_bad_row_and_a_crash_are_found_on_a_full_server(tmp_path):
+@pytest.mark.parametrize(("refusal", "slow"), [(b"-", "reply"), (b"?", "reply"), (b"-", "reset")])
+async def test_episodes_of_the_first_batch_may_outlast_every_wait(
+    tmp_path, monkeypatch, soon_rare, refusal, slow
+):
+    monkeypatch.setattr(retries, "SHORT_WAIT_S", 2.5)
+    boot_s, loop = 3 * (slow == "reset"), asyncio.get_running_loop()
+    keys = {"environment__timeout_s": 2} if refusal == b"?" else {}
+    sandbox = served(tmp_path, "PerEpisode", 3, refusal, boot_s=boot_s, **keys)
+    async with sandbox as job, job.running() as host:
+        free_s = loop.time() + 6 * (slow == "reply")
+        job.model.stalls = lambda request, turn: loop.time() < free_s
+        assert (await host.batch(60)).arrays["rewards"].tolist() == [3, 6, 9] * 2
+
+
+async def test_episodes_that_start_over_on_a_full_server_do_so_once(tmp_path):
+    async with served(tmp_path, "PerEpisode", 3) as job:
+        job.model.stalls = lambda request, turn: turn == 3
+        async with job.running():
+            await until(lambda: job.model.stalled == 3, timeout_s=60)
+        (tmp_path / "salt").write_text("new")
+        job.model.stalls = lambda request, turn: False
+        batch = await job.batch()
+    assert batch.arrays["rewards"].tolist() == [3, 6, 9] * 2
+    assert batch.meta["episodes/restarts"] == 3 == job.runs()[1, 2]
+
+
+async def test_a_bad_row_and_a_crash_are_found_on_a_full_server(tmp_path, soon_rare):
     (tmp_path / "exit-1").touch()
-    async with served(tmp_path, "PerEpisode", 1, bad_rows=["q0"]) as job, job.running() as host:
+    sandbox = served(tmp_path, "PerEpisode", 1, bad_rows=["q0"], environment__error_reward=0)
+    async with sandbox as job, job.running() as host:
         job.refused = 8
         batch = await host.batch(90)
         (drop,) = host.kinds("drop")
     assert "a bad row" in drop["cause"] and batch.arrays["rewards"].tolist() == [3, 0, 9] * 2
 
 
-async def test_a_server_without_any_place_stops_the_job(tmp_path, monkeypatch):
-    monkeypatch.setattr(outages, "DOUBT_S", 1)
-    keys = {"rl__max_reward_failures": 2, "rl__max_prompt_failures": 1}
+async def test_a_server_without_any_place_stops_the_job(tmp_path):
+    keys = {"environment__outage_timeout_s": 1}
     async with served(tmp_path, "PerEpisode", 0, **keys) as job, job.running() as host:
         with pytest.raises(ConfigError, match="no free sandbox"):
             await host.task
 
 
-async def test_newer_groups_do_not_keep_a_bad_row_waiting_in_async_mode(tmp_path):
-    keys = {"rl__mode": "async", "rl__max_policy_age": 1, "rl__max_prompt_failures": 1}
+async def test_newer_groups_do_not_keep_a_bad_row_waiting_in_async_mode(tmp_path, soon_rare):
+    keys = {"rl__mode": "async", "rl__max_policy_age": 1}
     sandbox = served(tmp_path, "PerEpisode", 99, bad_rows=["q0"], **keys)
     async with sandbox as job, job.running(steps=50) as host:
         job.refused = 8

@@ -1,21 +1,36 @@
-"""What the model does never takes an episode out of the loss."""
+"""Only the user gives a failed episode a reward."""
 
 import json
 
 import numpy as np
 import pytest
 from episode_checks import rows
-from episode_hosts import EpisodeJob
+from episode_hosts import COUNT_MESSAGES, EpisodeJob
+from lost_episodes import lose, never
+from waiting import until
 
 from torchtitan_rl_ft.config.errors import ConfigError
-from torchtitan_rl_ft.plugins.history import PluginHistory
-from torchtitan_rl_ft.rewards.failure_limit import FailureLimit, FailureLimits, RewardBroken
+from torchtitan_rl_ft.journal.episode_turns import TurnRow
+from torchtitan_rl_ft.rollout.partials import PartialGroup
+from torchtitan_rl_ft.rollout.starvation import NothingToLearn
 
+pytestmark = pytest.mark.usefixtures("short_pauses")
+
+UNSET = {"environment__error_reward": None}
+ABANDON = {"environment__recovery": "abandon"}
 SOURCE = '''
-import json, os, urllib.request
+import json, os, time, urllib.request
 from pathlib import Path
 
 TOOLS = [{"type": "function", "function": {"name": "add", "parameters": {"type": "object"}}}]
+
+def hiccup(name):
+    if not (mark := Path(__file__).with_name(name)).exists():
+        mark.touch()
+        raise ValueError("a hiccup")
+
+def calls_of(episode):
+    return Path(__file__).with_name("calls").read_text().count(episode)
 
 class Fates:
     """Each sample meets its fate in the second step: a final reward, or a way to fail."""
@@ -34,11 +49,12 @@ class Fates:
             print(f"{self.task}/{call['sample']}", call["turn"], file=file)
         if self.fate == "early":
             raise ValueError("no such move")
+        if self.fate == "moves" and call["turn"] == 1 and calls_of("q0/1") == 5:
+            hiccup("first step")  # after a replay of both turns, in the second attempt
         if call["turn"] == 1 or self.fate == "loops":
             return [{"role": "tool", "content": "On."}], self.cost, False
-        if self.fate == "once" and not (mark := Path(__file__).with_name("once")).exists():
-            mark.touch()
-            raise ValueError("a hiccup")
+        if self.fate in ("once", "twice", "moves"):
+            hiccup("step")
         if self.fate == "raises":
             raise ValueError("no such move")
         if self.fate == "exits":
@@ -49,6 +65,8 @@ class Fates:
 
     def get_reward(self):
         assert self.fate != "unscorable"
+        if self.fate == "twice":
+            hiccup("reward")
 
 def agent(base_url, api_key, fates):
     body = {"model": "policy", "messages": [{"role": "user", "content": "Go."}], "tools": TOOLS}
@@ -74,6 +92,28 @@ def limited(completions, environments):
         raise ConnectionError("the grader is busy")
     return [1]
 
+def alone(completions, environments):
+    return [float(apart(completions, None))]
+
+def apart(prompt, response):
+    """Notes whether another call runs meanwhile."""
+    try:
+        (mark := Path(__file__).with_name("running")).touch(exist_ok=False)
+    except FileExistsError:
+        return 0
+    time.sleep(0.3)
+    mark.unlink()
+    return 1
+
+def meets(completions, environments):
+    Path(__file__).with_name(f"here-{os.getpid()}").touch()
+    while len(list(Path(__file__).parent.glob("here-*"))) < 3:
+        time.sleep(0.01)
+    return [1]
+
+def first_prompt(prompt, response):
+    return 1 / (prompt.index == 0 and \'"sample": 1\' not in response.text)
+
 def declines(prompt, response):
     return None if \'"sample": 1\' in response.transcript else 1
 
@@ -84,14 +124,10 @@ def remote(prompt, response):
 '''
 
 
-def in_process(prompt, response):
-    return 1 / ('"sample": 1' not in (response.transcript or response.text))
-
-
 def job_of(folder, fates, cost=None, clock=False, agent=False, **keys):
-    defaults = {"environment__max_turns": 3, "rl__max_prompt_failures": 2}
-    defaults["environment__outage_timeout_s"] = 0.5
-    job = EpisodeJob(folder, "Fates", environment__options__fates=fates, **defaults | keys)
+    keys = {"environment__max_turns": 3, "environment__error_reward": "lowest"} | keys
+    keys = {key: value for key, value in keys.items() if value is not None}
+    job = EpisodeJob(folder, "Fates", environment__options__fates=fates, **keys)
     (folder / "game.py").write_text(SOURCE)
     if cost is not None:
         job.keys["environment__options__cost"] = cost
@@ -120,7 +156,8 @@ async def played(job):
         ("raises", {"agent": True}),
         ("exits", {}),
         ("unscorable", {}),
-        ("loops", {}),
+        ("unscorable", {"clock": True}),
+        ("loops", UNSET),
         ("loops", {"cost": 0}),
     ],
 )
@@ -132,10 +169,33 @@ async def test_a_failure_ties_with_a_wrong_answer_and_is_no_fault(tmp_path, fate
     assert faults == batch.meta["episodes/restarts"] == 0
 
 
-@pytest.mark.parametrize("clock", [False, True])
-async def test_an_error_that_does_not_repeat_is_a_fault(tmp_path, clock):
-    batch, faults = await played(job_of(tmp_path, [1, "once", -1], clock=clock))
-    assert (batch.arrays["rewards"].tolist(), faults) == ([1, 1, -1], 1)
+@pytest.mark.extended
+@pytest.mark.parametrize(
+    ("fate", "keys"),
+    [("raises", {}), ("raises", {"clock": True}), ("raises", {"agent": True}), ("exits", ABANDON)],
+)
+async def test_by_default_a_rare_failure_is_unscored(tmp_path, soon_rare, fate, keys):
+    job = job_of(tmp_path, [1, fate, -1], **UNSET, **keys)
+    batch, faults = await played(job)
+    np.testing.assert_array_equal(batch.arrays["rewards"], [1, np.nan, -1])
+    assert (batch.meta["episodes/failed"], batch.meta["error_reward/fraction"], faults) == (1, 0, 0)
+    assert keys != ABANDON or job.runs() == {(1, 1): 3, (2, 1): 3}
+
+
+@pytest.mark.parametrize(
+    ("fate", "clock", "count"),
+    [("once", False, 1), ("once", True, 1), ("twice", False, 2), ("moves", True, 1)],
+)
+async def test_errors_that_do_not_repeat_are_faults(tmp_path, fate, clock, count):
+    batch, faults = await played(job_of(tmp_path, [1, fate, -1], clock=clock))
+    assert (batch.arrays["rewards"].tolist(), faults) == ([1, 1, -1], count)
+    assert (tmp_path / "first step").exists() == (fate == "moves")
+
+
+async def test_a_failed_replay_never_gets_the_error_reward(tmp_path, soon_rare):
+    job = EpisodeJob(tmp_path, environment__error_reward=-1)
+    batch, _ = await lose(job, "rollout", (tmp_path / "exit-1").touch)
+    np.testing.assert_array_equal(batch.arrays["rewards"], [3, np.nan, 9])
 
 
 @pytest.mark.extended
@@ -147,9 +207,10 @@ async def test_an_error_that_does_not_repeat_is_a_fault(tmp_path, clock):
         ([2, "raises", "loops"], {"cost": -1}, [1, -1, -3]),
         ([2, "raises", "loops"], {"cost": 1}, [3, 0, 3]),
         (["early", "raises", "raises"], {"cost": -1}, [-1, -1, -1]),
+        ([2, 1, "loops"], UNSET | {"cost": -1}, [1, 0, -3]),
         (["loops"] * 3, {"cost": -1, "environment__error_reward": -5}, [-3, -3, -3]),
         ([1, 1, "raises"], {"rl__dynamic_sampling": True}, [1, 1, 0]),
-        ([2, -9, "loops"], {"rl__reward": "episode_hosts:count_messages"}, [5, -6, -6]),
+        ([2, -9, "loops"], {"rl__reward": COUNT_MESSAGES}, [5, -6, -6]),
     ],
 )
 async def test_the_error_reward(tmp_path, fates, keys, rewards):
@@ -169,16 +230,31 @@ async def test_failing_early_does_not_avoid_the_overlong_penalty(tmp_path):
         ("one", -1),
         ("batched", -1),
         ("hosted", -1),
-        ("", -1),
         ("remote", np.nan),
         ("declines", 5),
         ("limited", 6),
     ],
 )
-async def test_a_reward_that_fails_on_one_response(tmp_path, function, reward):
-    spec = f"{tmp_path}/game.py:{function}" if function else f"{__name__}:in_process"
-    batch = await job_of(tmp_path, [1, 5, -2], rl__reward=spec, rl__reward_workers=1).batch()
-    np.testing.assert_array_equal(batch.arrays["rewards"], [2, reward, -1])
+async def test_a_reward_that_fails_on_one_response(tmp_path, soon_rare, function, reward):
+    job = job_of(tmp_path, [1, 5, -2], rl__reward=f"{tmp_path}/game.py:{function}")
+    np.testing.assert_array_equal((await job.batch()).arrays["rewards"], [2, reward, -1])
+    assert job.runs() == {(1, 1): 3, (2, 1): 3}
+
+
+async def test_by_default_a_reward_that_takes_environments_fails_in_place(tmp_path, soon_rare):
+    job = job_of(tmp_path, [1, 5, -2], rl__reward=f"{tmp_path}/game.py:hosted", **UNSET)
+    np.testing.assert_array_equal((await job.batch()).arrays["rewards"], [2, np.nan, -1])
+    assert job.runs() == {(1, 1): 3, (2, 1): 3}
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(
+    ("functions", "keys"), [(["alone", "apart"], {}), (["meets"], {"rl__reward_workers": 2})]
+)
+async def test_rewards_take_turns_unless_the_user_allows_overlap(tmp_path, functions, keys):
+    specs = [f"{tmp_path}/game.py:{name}" for name in functions]
+    job = job_of(tmp_path, [0] * 3, rl__reward=specs, rl__groups_per_step=2, **keys)
+    assert (await job.batch()).arrays["rewards"].tolist() == [len(functions)] * 6
 
 
 @pytest.mark.extended
@@ -198,38 +274,26 @@ async def test_an_evaluation_scores_failures_without_a_group(tmp_path, fates, ke
 
 
 async def test_an_agent_with_a_bug_shows_its_traceback_and_stops_the_job(tmp_path):
-    job = job_of(tmp_path, [], agent=True, training__steps=1, rl__groups_per_step=2)
+    job = job_of(tmp_path, [], agent=True, environment__outage_timeout_s=1, **UNSET)
     async with job.running() as host:
-        with pytest.raises(ConfigError, match="environment.agent failed on 2 prompts.*IndexError"):
+        with pytest.raises(ConfigError, match="(?s)environment.agent = .*IndexError.* in agent"):
             await host.task
-    (first,) = (text for text in job.warnings if "Traceback" in text)
-    assert " in agent" in first.splitlines()[0]
+        assert host.journal.head() is None
 
 
-async def test_a_job_that_keeps_losing_a_third_of_its_episodes_stops(tmp_path, monkeypatch):
-    monkeypatch.setattr("torchtitan_rl_ft.rewards.failure_limit.MIN_SAMPLES", 1)
-    job = job_of(tmp_path, [1, "disconnects", 0], rl__max_dropped_batches=1)
+@pytest.mark.extended
+async def test_a_job_that_keeps_losing_a_third_of_its_episodes_stops(tmp_path, soon_rare):
+    job = job_of(tmp_path, [1, "disconnects", 0])
     async with job.running(steps=3) as host:
         for missing in (0, 1, 1):
             assert (await host.batch(60)).meta["reward/missing"] == missing
             await host.train()
-    async with job.running(steps=4) as host:  # a new rollout role
-        with pytest.raises(ConfigError, match=r"unscored in 3 batches \(33%.*no sandbox"):
+    job.keys["environment__outage_timeout_s"] = 4
+    async with job.running(steps=9) as host:  # a new rollout role
+        assert (await host.batch(60)).meta["reward/missing"] == 1
+        await host.train()
+        with pytest.raises(NothingToLearn, match="no sandbox"):
             await host.task
-
-
-def test_passing_outages_and_a_low_share_never_stop_a_job(tmp_path):
-    def new_limit():
-        history = PluginHistory(tmp_path / "history.json", "")
-        return FailureLimit(history, FailureLimits(0, later=3, tries=2, grace_s=0))
-
-    limit = new_limit()
-    for lost in [8, 16, 16, 8, 1] * 3 + [3] * 50 + [4, 4, 3, 4, 4]:
-        limit.count_unjudged(["away"] * lost, 16)
-    with pytest.raises(RewardBroken, match="in 5 batches"):
-        limit.count_unjudged(["away"] * 4, 16)
-    limit.close()
-    new_limit().count_unjudged(["away"] * 16, 16)  # a resumed job starts anew
 
 
 @pytest.mark.parametrize(
@@ -245,21 +309,13 @@ async def test_malformed_moves_repeat_no_call_of_another_episode(tmp_path, recov
     assert job.runs() == runs
 
 
-def first_prompt(prompt, response):
-    return in_process(prompt, response) / (prompt.index == 0)
-
-
-def plain_job(folder, **keys):
-    job = EpisodeJob(
-        folder, rl__reward=f"{__name__}:first_prompt", rl__max_prompt_failures=1, **keys
-    )
+@pytest.mark.parametrize(("penalty", "reward"), [("lowest", 0), (-2, -2)])
+async def test_a_job_without_an_environment_scores_failures_too(tmp_path, penalty, reward):
+    keys = {"rl__eval_prompts": 2, "environment__error_reward": penalty}
+    job = EpisodeJob(tmp_path, rl__reward=f"{tmp_path}/game.py:first_prompt", **keys)
+    (tmp_path / "game.py").write_text(SOURCE)
     del job.keys["environment__factory"]
-    return job
-
-
-@pytest.mark.parametrize(("keys", "reward"), [({}, 0), ({"environment__error_reward": -2}, -2)])
-async def test_a_job_without_an_environment_scores_failures_too(tmp_path, keys, reward):
-    async with plain_job(tmp_path, rl__eval_prompts=2, **keys).running() as host:
+    async with job.running() as host:
         batch = await host.batch(60)
         await host.train()
         await host.task
@@ -269,30 +325,32 @@ async def test_a_job_without_an_environment_scores_failures_too(tmp_path, keys, 
     assert json.loads(host.eval_path.read_text()).items() >= expected.items()
 
 
-@pytest.mark.parametrize("dynamic", [False, True])
-async def test_a_reward_that_breaks_in_mid_run_stops_the_job(tmp_path, dynamic):
-    job = plain_job(tmp_path, rl__max_dropped_batches=2, rl__dynamic_sampling=dynamic)
-    async with job.running(steps=9) as host:
-        for _ in range(1 if dynamic else 2):
-            await host.train()
-        with pytest.raises(ConfigError, match="failed on 2 prompts in a row.*ZeroDivisionError"):
-            await host.task
+BLAMED = {"value": None, "extras": {}, "error": "raised KeyError", "cause": "response"}
 
 
-@pytest.mark.parametrize(("keys", "prompts"), [({}, 22), ({"rl__max_reward_failures": 8}, 8)])
-async def test_small_groups_get_more_prompts_to_find_the_format(tmp_path, keys, prompts):
-    job = plain_job(
-        tmp_path, rl__dynamic_sampling=True, rl__max_dropped_batches=99, training__steps=99, **keys
-    )
-    job.model.sample_of = dict.fromkeys(job.model.sample_of, 1)
-    async with job.running() as host:
-        with pytest.raises(ConfigError, match=f"failed on {prompts} prompts in a row"):
-            await host.task
+@pytest.mark.parametrize(
+    "end",
+    [
+        {"outcome": "error", "error": "the agent raised KeyError"},
+        {"outcome": "timeout", "error": "step: no answer"},
+        {"outcome": "done", "scores": {"SPEC": BLAMED | {"contact": {"status": 0}}}},
+    ],
+)
+async def test_a_failure_that_0_5_0_has_journaled_gets_no_reward(tmp_path, monkeypatch, end):
+    spec = f"{tmp_path}/game.py:limited"
+    record = {"type": "End", "error": "", "took_s": 0.1, "reward": None, "scores": {}} | end
+    stored, keep = json.dumps(record).replace("SPEC", spec).encode(), PartialGroup.keep_turn
 
+    async def keep_old_end(partial, row):
+        ends = row.sample == 1 and json.loads(row.record)["type"] == "End"
+        await keep(partial, TurnRow(1, stored, None, False) if ends else row)
+        written.append(ends)
 
-async def test_a_job_with_few_steps_left_stops_before_it_completes(tmp_path):
-    job = plain_job(tmp_path, training__steps=2, rl__dynamic_sampling=True)
-    async with job.running(steps=2) as host:
-        await host.train()
-        with pytest.raises(ConfigError, match="failed on 2 prompts in a row"):
-            await host.task
+    job, written = job_of(tmp_path, [1, 5, "loops"], rl__reward=spec, **UNSET), []
+    job.model.stalls = lambda request, turn: turn == 3
+    with monkeypatch.context() as patched:
+        patched.setattr(PartialGroup, "keep_turn", keep_old_end)
+        async with job.running():
+            await until(lambda: any(written), timeout_s=30)
+    job.model.stalls = never
+    np.testing.assert_array_equal((await job.batch()).arrays["rewards"], [2, np.nan, 0])

@@ -14,14 +14,14 @@ from pathlib import Path
 
 import pytest
 from rollout_parts import Host, ScriptedServing, context
+from torchtitan_rl_ft.plugins.call_log import Crash, died_in_call
+from torchtitan_rl_ft.rewards.failure_limit import FailureLimit, FailureLimits, RewardBroken
 
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.models.tiny import make_tiny_model
 from torchtitan_rl_ft.plugins import loading
-from torchtitan_rl_ft.plugins.call_log import Crash, died_in_call
 from torchtitan_rl_ft.plugins.history import PluginHistory
-from torchtitan_rl_ft.rewards.failure_limit import FailureLimit, FailureLimits, RewardBroken
 from torchtitan_rl_ft.rewards.functions import InProcessReward, RewardFailed
 from torchtitan_rl_ft.rollout.judging import open_scorer
 from torchtitan_rl_ft.rollout.protocols import Prompt, Response

@@ -19,6 +19,7 @@ class Atlas(vf.Toolset[vf.ToolsetConfig]):
 class QuestionConfig(vf.TaskConfig):
     atlas: vf.ToolsetConfig | None = None
     judge: vf.JudgeConfig | None = None
+    at_limit: str = ""
 
 
 class Question(vf.Task[vf.TaskData, vf.State, QuestionConfig]):
@@ -28,8 +29,11 @@ class Question(vf.Task[vf.TaskData, vf.State, QuestionConfig]):
 
     @vf.reward(weight=2.0)
     async def correct(self, trace: vf.Trace) -> float:
-        if trace.last_reply == "break":
-            raise OSError("the grader is down")
+        reply = trace.last_reply or self.config.at_limit
+        if reply == "break":
+            raise ValueError("no grade for\nConnectionError")
+        if reply == "disconnect":
+            raise ConnectionRefusedError("the grader is down")
         return float(trace.last_reply == CAPITALS[self.data.prompt])
 
     @vf.reward(weight=-0.25)

@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import json
 from collections import Counter
+from pathlib import Path
 
 from config_jobs import job
 from rollout_parts import Host, Running, ScriptedServing
@@ -17,6 +18,8 @@ from torchtitan_rl_ft.samples import Sample
 
 CALLS = 3
 """In each episode, before its answer."""
+
+COUNT_MESSAGES = f"{Path(__file__).with_name('message_count.py')}:count_messages"
 
 GAME = '''
 import os, random, time
@@ -67,10 +70,6 @@ class Unseeded(Game):
         self.total = 0
         return os.urandom(8).hex()
 '''
-
-
-def count_messages(prompt, response):
-    return len(response.messages)
 
 
 class Questions:
@@ -153,7 +152,7 @@ class EpisodeJob:
             "rollout__max_prompt_tokens": 600,
             "rollout__max_response_tokens": 600,
             key: f"{folder}/game.py:{source}",
-            **({"rl__reward": "episode_hosts:count_messages"} if source == "add" else {}),
+            **({"rl__reward": COUNT_MESSAGES} if source == "add" else {}),
             **keys,
         }
 
