@@ -80,8 +80,23 @@ class GroupLedger:
     collective meanwhile, so this must be shorter than that collective's timeout."""
 
     def attach(self) -> AttachAnswer:
-        """Register this group with the ledger, and return what it should load."""
-        answer, _tip = self.link.ask(self.client.attach)
+        """Register this group with the ledger, and return what it should load.
+
+        The ledger starts once rollout has loaded and checked the user's rewards, which can take
+        minutes. That counts as a wait for the first batch.
+        """
+        deadline = Deadline(self.batch_wait_timeout_s)
+
+        def ask() -> AttachAnswer | None:
+            try:
+                return self.client.attach()[0]
+            except RoleUnreachable:
+                if deadline.expired():
+                    raise
+                return None
+
+        while (answer := self.link.ask(ask)) is None:
+            self.phases.enter("attach")  # This tells the hang detector that the group is alive.
         return answer
 
     def report_damaged(self, path: str, reason: str) -> None:
