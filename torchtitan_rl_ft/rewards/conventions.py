@@ -1,4 +1,7 @@
-"""Calls a reward function the way its framework does. Parameter names tell the framework."""
+"""Calls a reward function the way its framework does.
+
+The names of its parameters tell the framework, unless its spec has the option `convention`.
+"""
 
 from __future__ import annotations
 
@@ -16,6 +19,8 @@ from enum import Enum
 from types import SimpleNamespace
 from typing import Any
 
+from torchtitan_rl_ft.config.derived.plugin_spec import PluginSpec
+from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.images.marks import MARK
 from torchtitan_rl_ft.plugins.protocols import Prompt, Response
 from torchtitan_rl_ft.rewards import swift
@@ -24,10 +29,16 @@ from torchtitan_rl_ft.rewards.scores import keeping_all
 Function = Callable[..., Any]
 
 SIGNATURES = (
-    "(data_source, solution_str, ground_truth, extra_info) as in verl, (prompts, completions, "
-    "**columns) as in TRL, (args, sample) as in slime, (reward_inputs) as in EasyR1, or "
-    "(prompt, response)"
+    "(prompt, response), (data_source, solution_str, ground_truth, extra_info) as in verl, "
+    "(prompts, completions, **columns) as in TRL, (args, sample) as in slime, or (reward_inputs) "
+    "as in EasyR1"
 )
+SWIFT_OPTION = "convention=swift"
+
+_STATED = ("native", "verl", "trl", "slime", "swift", "easyr1")
+"""The values of the option `convention`."""
+
+_ANSWER_NAMES = ("answer", "ground_truth", "solution")
 _IMAGE_SIZES = ("seen_sizes", "image_grid_thw")
 
 
@@ -67,7 +78,70 @@ class Convention:
     batched: bool = False
 
 
+def convention_of(function: Function, spec: str, *, got_context: bool) -> Convention:
+    """Decide which framework's arguments a loaded reward takes.
+
+    Args:
+        function: The function, or the instance of a reward class.
+        spec: Its entry in `rl.reward`.
+        got_context: Whether the job has constructed it with a `PluginContext`. Such a class was
+            written for this package, so its parameters for a prompt and a response can have any
+            names but those of the answer.
+
+    Raises:
+        ConfigError: The reward is not callable, or nothing tells how to call it.
+    """
+    where, parsed = f"rl.reward = {spec!r}", PluginSpec.parse(spec)
+    if not callable(function):
+        raise ConfigError(f"{where}: its instances cannot be called")
+    if is_for_swift(function, spec):
+        return SWIFT
+    if stated := _stated(spec):
+        if stated == "easyr1":
+            return _easyr1_of(function)
+        return {"native": NATIVE, "verl": VERL, "trl": TRL, "slime": SLIME}[stated]
+    found, names = detect(function), list(_parameters(function))
+    if not found and got_context and len(names) >= 2 and not set(names) & set(_ANSWER_NAMES):
+        found = NATIVE
+    if found is NATIVE and (unfilled := _unfilled(function, parsed.options)):
+        raise ConfigError(
+            f"{where}: a (prompt, response) function gets nothing for its parameter {unfilled!r}. "
+            "Read prompt.answer or prompt.columns instead, or give it a value with an option, as "
+            f"in file.py:name?{unfilled}=value"
+        )
+    if found:
+        return found
+    if parsed.is_object and _takes_all(function):  # TRL's may read everything from **kwargs
+        return TRL
+    named = "define it in a file, and name it as file.py:name" if parsed.is_object else "name it"
+    raise ConfigError(
+        f"{where}: cannot tell how to call it with the parameters ({', '.join(names)}). Rename "
+        f"them to {SIGNATURES}. Or {named} with the option ?convention=NAME, where NAME is one of "
+        f"{', '.join(_STATED)}"
+    )
+
+
+def is_for_swift(reward: Any, spec: str) -> bool:
+    """Whether a function, class or instance is ms-swift's, whose signature is the same as TRL's."""
+    return _stated(spec) == "swift" if _stated(spec) else swift.derives_from_orm(reward)
+
+
+def own_options(spec: str) -> dict[str, Any]:
+    """The options that are meant for the reward itself."""
+    options = PluginSpec.parse(spec).keywords
+    if _stated(spec):
+        del options["convention"]
+    return options
+
+
+def _stated(spec: str) -> str:
+    """The convention that `spec` names. Any other value is for a parameter of the function."""
+    name = PluginSpec.parse(spec).options.get("convention", "").lower().removeprefix("ms-")
+    return name if name in _STATED else ""
+
+
 def detect(function: Function) -> Convention | None:
+    """The convention whose parameter for the response the function has, if any."""
     names = [name.strip("_") for name in _parameters(function)]
     if "solution_str" in names:
         return VERL
@@ -75,19 +149,44 @@ def detect(function: Function) -> Convention | None:
         return SLIME
     if {"completions", "completion_ids"} & set(names):
         return TRL
-    if len(names) >= 2 and names[0] in ("prompt", "p", ""):
+    if _is_native(function):
         return NATIVE
-    if {"data_source", "extra_info"} & set(names):
+    if _takes_all(function) and {"data_source", "extra_info"} & set(names):
         return VERL
-    if "prompts" in names or uses_environments(function):
+    if (_takes_all(function) and "prompts" in names) or uses_environments(function):
         return TRL
     if names and names[0] in ("reward_input", "reward_inputs") and "response" not in names:
-        return EASYR1 if _takes_a_batch(function, names[0]) else EASYR1_SEQUENTIAL
+        return _easyr1_of(function)
     if names[:2] == ["predicts", "ground_truths"]:
         return EARLY_EASYR1
     if names[:2] in (["predict", "ground_truth"], ["predict_str", "ground_truth"]):
         return EARLY_EASYR1_SEQUENTIAL
     return None
+
+
+def _is_native(function: Function) -> bool:
+    """The first two parameters must both fit, by their names or their annotations."""
+    parameters = list(_parameters(function).values())[:2]
+    expected = (("Prompt", "prompt", "p"), ("Response", "response", "completion", "r"))
+    return len(parameters) == 2 and all(
+        p.name.strip("_") in (*names, "") or re.search(rf"\b{kind}\b", str(p.annotation))
+        for p, (kind, *names) in zip(parameters, expected, strict=True)
+    )
+
+
+def _unfilled(function: Function, options: Mapping[str, Any]) -> str | None:
+    """A further parameter of a native function that needs a value, or waits for the answer."""
+    for p in list(_parameters(function).values())[2:]:
+        is_required = p.default is p.empty and p.kind not in (p.VAR_POSITIONAL, p.VAR_KEYWORD)
+        wants_answer = p.default is None and p.name in _ANSWER_NAMES
+        if (is_required or wants_answer) and p.name not in options:
+            return p.name
+    return None
+
+
+def _easyr1_of(function: Function) -> Convention:
+    first = next(iter(_parameters(function)), "").strip("_")
+    return EASYR1 if _takes_a_batch(function, first) else EASYR1_SEQUENTIAL
 
 
 def _takes_a_batch(function: Function, parameter: str) -> bool:
@@ -103,9 +202,9 @@ def uses_environments(function: Any) -> bool:
     """True if a function takes TRL's `environments`, by name or from its `**kwargs`."""
     if inspect.isclass(function):
         function = function.__call__
-    parameters = _parameters(function)
-    takes_all = any(p.kind is p.VAR_KEYWORD for p in parameters.values())
-    return "environments" in parameters or (takes_all and _names_environments(function))
+    if "environments" in _parameters(function):
+        return True
+    return _takes_all(function) and _names_environments(function)
 
 
 def _names_environments(function: Any, depth: int = 3) -> bool:
@@ -208,7 +307,7 @@ def _trl(function: Function, call: RewardCall) -> Any:
         if chat and re.search(r"^'list' object has no attribute|got 'list'$", str(error)):
             error.args = (
                 f"{error}. As in TRL, each completion is a list of messages. For strings, as in "
-                f"ms-swift, name the reward by its file, as in file.py:name?{swift.OPTION}",
+                f"ms-swift, name the reward by its file, as in file.py:name?{SWIFT_OPTION}",
             )
         if chat or not _read_text_as_messages(error):
             raise error
@@ -313,7 +412,7 @@ def _call_trl(function: Function, call: RewardCall) -> Any:
 
 def _answers(call: RewardCall) -> dict[str, Any]:
     """The reference answer under its usual names."""
-    aliases = () if call.prompt.answer is None else ("answer", "ground_truth", "solution")
+    aliases = () if call.prompt.answer is None else _ANSWER_NAMES
     return dict.fromkeys(aliases, _copied([call.prompt.answer] * len(call.responses)))
 
 
@@ -423,12 +522,17 @@ def _parameters(function: Function) -> Mapping[str, inspect.Parameter]:
         return {}
 
 
+def _takes_all(function: Function) -> bool:
+    """Whether the function has a `**kwargs` parameter."""
+    return any(p.kind is p.VAR_KEYWORD for p in _parameters(function).values())
+
+
 def _keywords(
     function: Function, arguments: dict[str, Any], on_demand: dict[str, Any]
 ) -> dict[str, Any]:
     """The `arguments` that the function accepts, and those of `on_demand` that it requires."""
     parameters = _parameters(function)
-    takes_all = any(p.kind is p.VAR_KEYWORD for p in parameters.values())
+    takes_all = _takes_all(function)
     required = {name for name, p in parameters.items() if p.default is p.empty}
     accepted = {k: v for k, v in arguments.items() if takes_all or k in parameters}
     return {k: v for k, v in on_demand.items() if k in required} | accepted

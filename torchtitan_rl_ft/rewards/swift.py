@@ -11,13 +11,9 @@ from torchtitan_rl_ft.config.derived.plugin_spec import PluginSpec
 from torchtitan_rl_ft.plugins.load_errors import load_error
 from torchtitan_rl_ft.plugins.protocols import PluginContext
 
-OPTION = "convention=swift"
 
-
-def is_for_swift(reward: Any, spec: str) -> bool:
-    """True if `spec` has the OPTION, or if the reward's class derives from one of ms-swift's."""
-    if _asks_for_swift(spec):
-        return True
+def derives_from_orm(reward: Any) -> bool:
+    """True if the reward's class derives from one of ms-swift's."""
     reward = reward.func if isinstance(reward, functools.partial) else reward
     if inspect.ismethod(reward) and reward.__name__ == "__call__":
         reward = reward.__self__
@@ -45,24 +41,22 @@ def image_columns(columns: dict[str, Any]) -> dict[str, Any]:
     }
 
 
-def own_options(spec: str) -> dict[str, Any]:
-    """The options that are meant for the reward itself."""
-    options = PluginSpec.parse(spec).keywords
-    if _asks_for_swift(spec):
-        del options["convention"]
-    return options
-
-
-def construct(reward_class: Any, spec: str, context: PluginContext, job: dict[str, Any]) -> Any:
-    """ms-swift passes its settings as `args`, or in version 3 by name. Here they are the options of
-    `spec`, and a few of `job`, which has slime's names. Raises ConfigError."""
+def construct(
+    reward_class: Any,
+    spec: str,
+    options: dict[str, Any],
+    context: PluginContext,
+    job: dict[str, Any],
+) -> Any:
+    """ms-swift passes its settings as `args`, or in version 3 by name. Those are the reward's own
+    `options`, and a few of `job`, which has slime's names. Raises ConfigError."""
     settings = {
         **vars(context),
         "options": PluginSpec.parse(spec).options,
         "model": str(context.model_path),
         "max_completion_length": job.get("rollout_max_response_len"),
         "num_generations": job.get("n_samples_per_prompt"),
-        **own_options(spec),
+        **options,
     }
     args = SimpleNamespace(**settings)
     offered = settings | {"args": args, "context": args}  # any class may ask for the context
@@ -78,8 +72,3 @@ def construct(reward_class: Any, spec: str, context: PluginContext, job: dict[st
             f"rl.reward = {spec!r}: {type(e).__name__}: {e}. If it needs a setting of ms-swift, "
             "add that as an option, as in file.py:Class?name=value&other=value",
         ) from e
-
-
-def _asks_for_swift(spec: str) -> bool:
-    """Any other value is for a function that has a parameter of this name."""
-    return PluginSpec.parse(spec).options.get("convention", "").lower() in ("swift", "ms-swift")

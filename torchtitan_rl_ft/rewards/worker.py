@@ -20,7 +20,6 @@ from collections.abc import Awaitable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from torchtitan_rl_ft.config.derived.plugin_spec import PluginSpec
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.exit_codes import is_transient
 from torchtitan_rl_ft.host import hangup
@@ -33,12 +32,10 @@ from torchtitan_rl_ft.plugins.workers.overlap import OverlappingCalls
 from torchtitan_rl_ft.rewards import swift
 from torchtitan_rl_ft.rewards.conventions import (
     NATIVE,
-    SIGNATURES,
-    SWIFT,
-    TRL,
-    Convention,
     RewardCall,
-    detect,
+    convention_of,
+    is_for_swift,
+    own_options,
 )
 from torchtitan_rl_ft.rewards.judge import Ticket, holding
 from torchtitan_rl_ft.rewards.scores import Score
@@ -69,18 +66,18 @@ class RewardWorker:
         event_loop()
         self._args = args
         self.function: Any = loading.find("rl.reward", spec)
-        self._options = swift.own_options(spec)
-        for_swift = swift.is_for_swift(self.function, spec)
+        self._options = own_options(spec)
         is_partial = isinstance(self.function, functools.partial)
+        got_context = False
         if inspect.isclass(self.function.func if is_partial else self.function):
             context = _context(seed, model_path)
-            if for_swift:
-                self.function = swift.construct(self.function, spec, context, args)
+            if is_for_swift(self.function, spec):
+                self.function = swift.construct(self.function, spec, self._options, context, args)
             else:
-                self.function = loading.load("rl.reward", spec, context)
+                self.function, got_context = loading.load("rl.reward", spec, context), True
             # The constructor has received the spec's options, so the calls get none.
             self._options = {}
-        self.convention = _convention_of(self.function, spec, for_swift)
+        self.convention = convention_of(self.function, spec, got_context=got_context)
         self.greeting = [self.convention.name, self.convention.batched]
 
     def answer(self, request: dict[str, Any]) -> dict[str, Any]:
@@ -136,37 +133,6 @@ class FilterWorker:
         """Ask the filter about one prompt group. The answer's `"reason"` is None to keep it."""
         reason = awaited(self.function(Prompt.from_json(request["prompt"]), request["rewards"]))
         return {"reason": None if reason is None else str(reason)}
-
-
-def _convention_of(function: Any, spec: str, for_swift: bool) -> Convention:
-    """Decide which framework's arguments a loaded reward takes, usually from its parameter names.
-
-    Raises:
-        ConfigError: The reward is not callable, or nothing tells how to call it.
-    """
-    if callable(function):
-        if for_swift:
-            return SWIFT
-        if detected := detect(function):
-            return detected
-        parsed = PluginSpec.parse(spec)
-        if parsed.is_object and _takes_keywords(function):
-            return TRL
-        if not parsed.is_file:
-            # Other rewards, such as `module:name`, get `(prompt, response)` under any parameter
-            # names, just as they would in the rollout process.
-            return NATIVE
-    raise ConfigError(
-        f"rl.reward = {spec!r}: cannot tell how to call it. Name its parameters {SIGNATURES}"
-    )
-
-
-def _takes_keywords(function: Any) -> bool:
-    """Return whether the function has a `**kwargs` parameter."""
-    try:
-        return inspect.getfullargspec(function).varkw is not None
-    except TypeError:  # A compiled function may have no signature to inspect.
-        return False
 
 
 def _context(seed: int, model_path: str) -> PluginContext:
