@@ -129,6 +129,7 @@ def run(folder: Path, cases: Sequence[Case], trials: list[Trial]) -> dict[str, A
     model, data = make_tiny_model(folder / "model", 0), folder / "numbers.jsonl"
     data.write_text("".join(f'{{"prompt": "{n} =", "answer": "1"}}\n' for n in range(1000, 9999)))
     arguments = "--model.hf_assets_path", str(model), "--data.path", str(data)
+    arguments += "--rl.check_reward", "false"  # the random model may never write the answer
     problems = turns.run(folder, drive, (*arguments, "--rollout.max_prompt_tokens", "32"))
     return limits | {"problems": problems}
 

@@ -117,10 +117,13 @@ def test_check_tries_the_reward_on_each_set(job, tmp_path):
     code = "def f(solution_str, ground_truth, eval_set):\n"
     write(tmp_path / "r.py", code + "  return solution_str == ground_truth and eval_set != 'other'")
     warnings = []
-    line = check_inputs(job(SETS + 'rl.reward = "r.py:f"', "--rl.eval_prompts 2"), warnings.append)
+    keys, flags = SETS + 'rl.reward = "r.py:f"', "--rl.eval_prompts 2"
+    with pytest.raises(ConfigError, match="^evaluation set other: rl.reward scores.*in training"):
+        check_inputs(job(keys, flags), print)
+    line = check_inputs(job(keys, f"{flags} --rl.check_reward false"), warnings.append)
     assert "4 prompts for evaluation (own 2, other 2)" in line
-    cut, unrewarded = (w for w in warnings if w.startswith("evaluation set"))
-    assert "other: using 2 of its 3" in cut and "other: rl.reward scores" in unrewarded
+    (cut,) = (w for w in warnings if w.startswith("evaluation set"))
+    assert "other: using 2 of its 3" in cut
 
 
 def test_check_refuses_a_reward_that_fails_on_a_set(job, tmp_path):

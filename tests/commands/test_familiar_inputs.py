@@ -117,10 +117,12 @@ def test_a_reward_that_wants_the_prompts_tag_again_is_named(job, tmp_path):
     code = "def {}(prompt, response):\n  t = response.text\n  return float({})\n"
     write(tmp_path / "r.py", "".join(code.format(*each) for each in bodies.items()))
     rewards = "--rl.reward=" + json.dumps(["exact_match", *(f"r.py:{name}" for name in bodies)])
-    for chat, starts in (("<think>\n", ["the prompt already", "the reward opens"]), (":", [])):
-        warnings = []
-        preview(job(rewards, chat=chat), ["<think>So.</think>1"], warnings.append)
-        assert [" ".join(w.split()[:3]) for w in warnings if "<think>" in w] == starts
+    warnings = []
+    preview(job(rewards, chat=":"), ["<think>So.</think>1"], warnings.append)
+    assert not [warning for warning in warnings if "<think>" in warning]
+    with pytest.raises(ConfigError, match="^the reward opens gives 1 .*rl.check_reward = false$"):
+        preview(job(rewards, chat="<think>\n"), ["<think>So.</think>1"], warnings.append)
+    assert [warning for warning in warnings if "the prompt already opens <think>" in warning]
 
 
 def test_a_template_prints_the_start_of_the_run(job, tmp_path):

@@ -59,8 +59,12 @@ def test_rows_outlive_their_sources(tmp_path, monkeypatch):
             fault_tolerance.replica_groups = 1
             recovery.auto_continue_train = true
             environment = {{factory = "{task}:Board", workers = 1}}
-            rl = {{reward = "{task}:typed", groups_per_step = 4, samples_per_prompt = 2}}
             rollout = {{engines = 1, max_response_tokens = 2, retain_ttl = 0}}
+            [rl]
+            reward = "{task}:typed"
+            check_reward = false  # every sample must get the same reward
+            groups_per_step = 4
+            samples_per_prompt = 2
             [data]
             path = "{stored("data.path", range(16))}"
             eval_path = ["{exam}", "{stored("data.eval_path", [50])}"]

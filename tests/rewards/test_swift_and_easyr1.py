@@ -14,7 +14,7 @@ from torchtitan_rl_ft.models.tiny import make_tiny_model
 from torchtitan_rl_ft.plugins.protocols import Prompt, Response
 from torchtitan_rl_ft.rewards.scores import Score
 from torchtitan_rl_ft.rewards.weighted import open_rewards
-from torchtitan_rl_ft.rollout.reward_probe import reference_warning
+from torchtitan_rl_ft.rollout.reward_probe import RewardProbe
 
 ASKED = [{"role": "user", "content": "1+2"}]
 CHAT = Prompt("1+2>", "3", raw=ASKED, columns={"messages": ASKED, "solution": "3"})
@@ -120,6 +120,8 @@ def contains(completions, solution, **_): return [s in c for c, s in zip(complet
 def tagged(completions, **_): return ["<think>" in c for c in completions]
 def strips(completions, **_): return [c.strip() == "3" for c in completions]
 def healthy(completions, **_): return [c[0]["content"] == "3" for c in completions]
+calls = iter(range(10**6))
+def late(completions, **_): return [next(calls) == 30]
 def strict(completions, **_): return [c[0]["content"] == "[[3]]" for c in completions]
 """
 
@@ -130,21 +132,23 @@ def strict(completions, **_): return [c[0]["content"] == "[[3]]" for c in comple
         (["contains"], ["contains"]),
         (["healthy", "tagged", "strict"], ["tagged"]),
         (["healthy", "strict"], []),
+        (["late"], []),
         (["contains?convention=swift"], []),
     ],
 )
 async def test_the_reference_check_names_the_option(load, model, names, accused):
     specs = [f"mine.py:{name}" for name in names]
     rewards = await load(UNMARKED, spec=",".join(specs))
-    warning = await reference_warning(rewards, Codec.of(model), [CHAT], 30)
-    assert bool(warning) == bool(accused)
-    assert [n for n in names if f"mine.py:{n}?convention=swift'" in str(warning)] == accused
+    probe = RewardProbe(rewards, Codec.of(model))
+    await probe.run({"": [CHAT]}, None)
+    assert len(probe.problems) == len(accused)
+    assert [n for n in names if f"mine.py:{n}?convention=swift'" in str(probe.problems)] == accused
 
 
 async def test_a_failure_on_messages_names_the_option(load):
     rewards = await load(UNMARKED, spec="mine.py:strips")
-    await values(rewards, "3")
-    assert "no attribute 'strip'" in load.warnings[0] and "?convention=swift" in load.warnings[0]
+    (score,) = (await rewards.judge(CHAT, responses("3"))).scores["strips"]
+    assert "no attribute 'strip'" in score.error and "?convention=swift" in score.error
 
 
 SCORE = """

@@ -40,6 +40,7 @@ KEYS = """
     --job.layout manual --fault_tolerance.replica_groups 1 --fault_tolerance.ranks_per_group 2
     --rollout.engines 1 --rollout.engine_args=["--dtype=bfloat16"] --rollout.retain_ttl 0
     --training.steps 1 --rl.groups_per_step 2 --rl.samples_per_prompt 2 --rl.eval_prompts 0
+    --rl.check_reward false
     --rollout.max_prompt_tokens 120 --rollout.max_response_tokens 8
     --optimizer.name SGD --optimizer.lr 1e-3 --optimizer.weight_decay 0.1
 """

@@ -119,7 +119,8 @@ class Job:
         """Like `start`, with a reward that waits between `hold_rewards` and `release_rewards`."""
         self.env["HELD_REWARDS"] = str(self._held)
         self.import_from(FAKES)
-        return self.start("--rl.reward", "held_reward:reward", *overrides)
+        unchecked = "--rl.check_reward=false"  # or the rollout role's start would wait too
+        return self.start("--rl.reward", "held_reward:reward", unchecked, *overrides)
 
     def hold_rewards(self) -> None:
         self._held.touch()

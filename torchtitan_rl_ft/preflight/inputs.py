@@ -40,25 +40,24 @@ from torchtitan_rl_ft.rewards.questions import answering
 from torchtitan_rl_ft.rewards.weighted import Judged, WeightedRewards
 from torchtitan_rl_ft.rollout import plugins
 from torchtitan_rl_ft.rollout.episode import Episode
-from torchtitan_rl_ft.rollout.input_checks import MEASURED_ROWS, Inputs, Warn
+from torchtitan_rl_ft.rollout.input_checks import MEASURED_ROWS, Inputs, Warn, WrongReward
 from torchtitan_rl_ft.rollout.judges import Judges
 from torchtitan_rl_ft.rollout.judging import Scorer, open_environment
-from torchtitan_rl_ft.rollout.reward_probe import open_tag
+from torchtitan_rl_ft.rollout.probe_texts import open_tag
 from torchtitan_rl_ft.rollout.settings import load_codec
 
 
 def preview(resolved: Resolved, replies: Sequence[str], warn: Warn) -> dict[str, Any]:
     """The object that `--json` prints. Raises ConfigError."""
     with opened(resolved) as inputs:
-        _check_types(inputs, warn, replies[-1:])
         if resolved.sections.environment.key:
             found = _run(inputs, warn, _episode(inputs, replies, warn, replays=True))
             turns = len(found.get("turns", ()))
             preview_episode.warn_of_lost_replies(inputs.codec, replies, turns, warn)
-            _warn_of_repeated_tag(found["prompt"], replies, warn)
+            _warn_of_repeated_tag(inputs, found["prompt"], replies, warn)
             return found
         found = _facts(inputs, warn)
-        _warn_of_repeated_tag(found["prompt"], replies[-1:], warn)
+        _warn_of_repeated_tag(inputs, found["prompt"], replies[-1:], warn)
         if replies[1:]:
             warn("the job has no environment, so only the last --response is scored")
         if replies:
@@ -66,14 +65,11 @@ def preview(resolved: Resolved, replies: Sequence[str], warn: Warn) -> dict[str,
             return found | _run(inputs, warn, _reward(inputs, response, warn))
         try:
             asyncio.run(inputs.check_reward_in_worker(warn))
+        except WrongReward:
+            raise
         except ConfigError as e:  # the data can be previewed before the reward works
             warn(f"the reward was not checked: {e}")
         return found
-
-
-def _check_types(inputs: Inputs, warn: Warn, replies: Sequence[str] = ()) -> None:
-    with contextlib.suppress(ConfigError):  # the check of the reward reports it
-        asyncio.run(inputs.check_types(warn, replies))
 
 
 def _run(inputs: Inputs, warn: Warn, scoring: Awaitable[dict[str, Any]]) -> dict[str, Any]:
@@ -90,10 +86,11 @@ def _run(inputs: Inputs, warn: Warn, scoring: Awaitable[dict[str, Any]]) -> dict
     return found
 
 
-def _warn_of_repeated_tag(prompt: str, replies: Sequence[str], warn: Warn) -> None:
-    if (tag := open_tag(prompt)) and any(reply.lstrip().startswith(tag) for reply in replies):
+def _warn_of_repeated_tag(inputs: Inputs, prompt: str, replies: Sequence[str], warn: Warn) -> None:
+    tag = open_tag(inputs.codec, prompt)
+    if tag and any(reply.lstrip().startswith(tag) for reply in replies):
         warn(
-            f"the prompt already ends with {tag}, so the model's responses start after it; remove "
+            f"the prompt already opens {tag}, so the model's responses start after it; remove "
             "it from --response to see the reward that they get"
         )
 
@@ -114,7 +111,6 @@ def check_inputs(resolved: Resolved, warn: Warn) -> str:
         _require_usable_prompts(inputs, found)
         plugins.load_filter(resolved.sections.rl.filter, inputs.context)
         inputs.check_advantages(warn)
-        _check_types(inputs, warn)
         if not plays:
             sampled = inputs.codec.as_sampled(response, found["prompt_ids"])
             found |= _run(inputs, warn, _reward(inputs, sampled, warn))

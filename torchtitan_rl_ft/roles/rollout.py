@@ -63,7 +63,7 @@ from torchtitan_rl_ft.rollout.evaluation.sets import EvaluationSet, evaluation_s
 from torchtitan_rl_ft.rollout.group_pool import GroupPool
 from torchtitan_rl_ft.rollout.group_rollout import GroupRollout
 from torchtitan_rl_ft.rollout.initial_policy import announce_initial_policy
-from torchtitan_rl_ft.rollout.input_checks import Inputs, checking
+from torchtitan_rl_ft.rollout.input_checks import Inputs, WrongReward, check_once_per_job
 from torchtitan_rl_ft.rollout.judges import Judges
 from torchtitan_rl_ft.rollout.judging import Scorer, open_environment, open_scorer
 from torchtitan_rl_ft.rollout.loop import RolloutLoop
@@ -302,6 +302,12 @@ async def _load_plugins(
     images = resolved.run_folder.images if inputs.has_images else None
     if inputs.dataset and not is_supervised():  # the first role may have lacked the data
         inputs.dataset.save_images(resolved.run_folder)
+    note = note_of(resolved.run_folder, Owner.from_environment(), "checked.json")
+    try:
+        await check_once_per_job(inputs, note, warn)
+    except WrongReward as e:
+        end_job_if_deterministic(resolved.run_folder, e, 0)  # the job's error is then this text
+        raise
     per_step = plugins.epochs_per_step(source, resolved.sections)
     environment = await stack.enter_async_context(
         open_environment(resolved, context, codec, warn, step, epochs_per_step=per_step)
@@ -309,8 +315,6 @@ async def _load_plugins(
     scorer = await stack.enter_async_context(
         open_scorer(resolved, context, warn, step, environment, per_step, images)
     )
-    note = note_of(resolved.run_folder, Owner.from_environment(), "checked.json")
-    await stack.enter_async_context(checking(inputs, note, warn))
     return _Plugins(
         source, scorer, evaluation_sets(source, resolved.sections, codec, EvalRequest.of(resolved))
     )

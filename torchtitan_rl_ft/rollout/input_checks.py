@@ -1,4 +1,4 @@
-"""The warnings about a job's tokenizer, prompts and reward, for `preview`, `check` and `run`."""
+"""The checks of a job's tokenizer, prompts and reward, for `preview`, `check` and `run`."""
 
 from __future__ import annotations
 
@@ -14,8 +14,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, cast
 
 from torchtitan_rl_ft.config.derived.model_folder import model_errors
-from torchtitan_rl_ft.config.derived.plugin_spec import BUILT_IN_REWARDS, reward_specs
-from torchtitan_rl_ft.config.derived.source_json import AS_JSON
+from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.data.codec import Codec
 from torchtitan_rl_ft.data.rendering import Renderer
 from torchtitan_rl_ft.images.marks import Mark, marks_in
@@ -24,19 +23,13 @@ from torchtitan_rl_ft.journal.exits import ExitNote
 from torchtitan_rl_ft.models.served_model import vocabulary_size
 from torchtitan_rl_ft.plugins import loading
 from torchtitan_rl_ft.plugins.protocols import DataSource, PluginContext, Prompt
-from torchtitan_rl_ft.rewards.questions import answering
 from torchtitan_rl_ft.rewards.weighted import WeightedRewards, open_rewards
 from torchtitan_rl_ft.rollout.advantages import own_advantages
 from torchtitan_rl_ft.rollout.evaluation.sets import EvaluationSet, held_out_sets
 from torchtitan_rl_ft.rollout.image_limits import require_image_support, require_text
-from torchtitan_rl_ft.rollout.reward_probe import (
-    RewardFailed,
-    open_tag,
-    reference_warning,
-    repeated_tag_warnings,
-    with_reference,
-)
-from torchtitan_rl_ft.rollout.source_types import WatchedSource, type_warning
+from torchtitan_rl_ft.rollout.probe_texts import open_tag, with_reference
+from torchtitan_rl_ft.rollout.reward_probe import LIMIT_S, RewardProbe
+from torchtitan_rl_ft.storage.pause import patiently
 
 if TYPE_CHECKING:
     from torchtitan_rl_ft.config.resolve import Resolved
@@ -59,6 +52,12 @@ CANDIDATE_ROWS = 25
 SHORT_CALL = '<tool_call>\n{"name": "f", "arguments": {"a": 1}}\n</tool_call>'
 TOKENS_AFTER_CALL = 12
 """The least for a result and a second reply, with the markup of their turns."""
+
+OVERRULE = "If the reward is as you intend, set rl.check_reward = false"
+
+
+class WrongReward(ConfigError):
+    """The reference check has proved that the reward is wrong."""
 
 
 @dataclass
@@ -140,55 +139,32 @@ class Inputs:
                 "base model's, name it in model.hf_assets_path instead"
             )
 
-    async def check_reward(self, rewards: WeightedRewards, warn: Warn) -> None:
-        if not rewards.terms:  # a job with a teacher needs none
-            return
-        async with answering(_refuse):
-            await self._probe_reward(rewards, warn)
-
-    async def _probe_reward(self, rewards: WeightedRewards, warn: Warn) -> None:
-        timeout_s = self.resolved.sections.rl.reward_timeout_s
-        for name, prompts in self._probed.items():
-            training = self._probed.get("", []) if name else []
-            warning = await reference_warning(rewards, self.codec, prompts, timeout_s, training)
-            if warning:
-                warn(f"evaluation set {name}: {warning}" if name else warning)
-        if prompt := self._with_open_tag:
-            for warning in await repeated_tag_warnings(rewards, self.codec, prompt, timeout_s):
-                warn(warning)
-
     def check_advantages(self, warn: Warn) -> None:
         if (own := own_advantages(self.resolved.sections.rl)) and own.warning:
             warn(own.warning)
 
-    async def check_reward_in_worker(self, warn: Warn) -> None:
-        """These calls can neither end this process nor change the state of its rewards."""
-        config = self.resolved.sections
-        if config.environment.key:
+    async def check_reward(self, rewards: WeightedRewards, warn: Warn) -> None:
+        """Make the reference check. Raises WrongReward."""
+        if not self._checks_reward:
             return
-        if not (self._probed or self._with_open_tag):
-            return
-        async with self.rewards(self.resolved, logger.info) as rewards:
-            await self.check_reward(rewards, warn)
+        probe = RewardProbe(rewards, self.codec)
+        try:
+            await probe.run(self._probed, self._with_open_tag)
+        except TimeoutError:
+            warn(f"the reward is too slow to finish the reference check in {LIMIT_S:g} s")
+        if probe.problems:
+            raise WrongReward(f"{problem}. {OVERRULE}" for problem in probe.problems)
 
-    async def check_types(self, warn: Warn, texts: Sequence[str] = ()) -> None:
-        """If a plug-in source has given a tuple or such a key, try the reward with both forms of
-        that prompt, in a worker. `texts` are further responses to try."""
-        job, config = self.resolved, self.resolved.sections
-        if not (isinstance(self.source, WatchedSource) and (prompt := self.source.example)):
-            return
-        own = [spec for spec in reward_specs(config.rl.reward) if spec not in BUILT_IN_REWARDS]
-        # Built-in rewards take both forms, and every release kept the types inside rollout.
-        if not config.environment.key and not own:
-            return
-        async with contextlib.AsyncExitStack() as stack:
-            rewards = None
-            if not config.environment.key:
-                await stack.enter_async_context(answering(_refuse))
-                opened = self.rewards(job, logger.info)
-                rewards = await stack.enter_async_context(opened)
-            if warning := await type_warning(job, prompt, rewards, self.codec, texts):
-                warn(warning)
+    async def check_reward_in_worker(self, warn: Warn) -> None:
+        """`check_reward`, with workers of its own. Its calls leave no state in later workers."""
+        if self._checks_reward:
+            async with self.rewards(self.resolved, logger.info) as rewards:
+                await self.check_reward(rewards, warn)
+
+    @property
+    def _checks_reward(self) -> bool:
+        rl = self.resolved.sections.rl
+        return bool(rl.check_reward and rl.reward and (self._probed or self._with_open_tag))
 
     @contextlib.asynccontextmanager
     async def rewards(
@@ -235,7 +211,7 @@ class Inputs:
             *self.prompts(CANDIDATE_ROWS),
             *(p for s in self.held_out for p in s.prompts[:1]),
         ]
-        return next((prompt for prompt in prompts if open_tag(prompt.text)), None)
+        return next((prompt for prompt in prompts if open_tag(self.codec, prompt.text)), None)
 
     def _length(self, prompt: Prompt) -> int:
         return len(self.codec.encode_prompt(prompt.text)) + self._added_by_reset
@@ -313,44 +289,27 @@ class Inputs:
             )
 
 
-async def _refuse(question: bytes) -> str:
-    raise RewardFailed("a reward that asks a judge is not probed")
+async def check_once_per_job(inputs: Inputs, note: ExitNote | None, warn: Warn) -> None:
+    """Make the rollout role's checks, before it starts the workers of the job's rewards.
 
-
-@contextlib.asynccontextmanager
-async def checking(inputs: Inputs, note: ExitNote | None, warn: Warn) -> AsyncIterator[None]:
-    """For the rollout role: check in the background, while the engines start. `note` keeps a
-    restarted role from repeating that; it is None for a role that was started by hand."""
-    checks = _check_once_per_job(inputs, note, warn), _check_types_when_drawn(inputs, warn)
-    tasks = [asyncio.create_task(check) for check in checks]
+    `note` keeps a restarted role from repeating checks that have passed. It is None for a role that
+    was started by hand. Raises WrongReward.
+    """
+    if note is not None and note.read():
+        return
     try:
-        yield
-    finally:
-        for task in tasks:
-            task.cancel()
-        await asyncio.wait(tasks)
-
-
-async def _check_types_when_drawn(inputs: Inputs, warn: Warn) -> None:
-    if isinstance(inputs.source, WatchedSource):
-        await inputs.source.has_example.wait()
-        try:
-            await inputs.check_types(warn)
-        except Exception as e:  # the user's code; the job reports what fails when it needs it
-            warn(f"the check of {AS_JSON} did not finish: {loading.describe_error(e)}")
-
-
-async def _check_once_per_job(inputs: Inputs, note: ExitNote | None, warn: Warn) -> None:
-    try:
-        if note is not None:
-            if note.read():
-                return
-            note.write(0, "the rollout role has started its input checks")
         if note is None or inputs.dataset is None:  # else `torchtitan run` has printed them
             for warning in inputs.warnings():
                 warn(warning)
         inputs.check_advantages(warn)
         await inputs.check_reward_in_worker(warn)
+    except WrongReward:
+        raise
+    except ConfigError:  # the job meets the same error when it loads that code
+        logger.info("the input checks did not finish", exc_info=True)
+        return
     except Exception as e:  # the user's code; the job reports what fails when it needs it
         logger.info("the input checks did not finish", exc_info=True)
         warn(f"the checks of the prompts and reward did not finish: {loading.describe_error(e)}")
+    if note is not None:
+        patiently(note.path, lambda: note.write(0, "the rollout role has checked its inputs"))

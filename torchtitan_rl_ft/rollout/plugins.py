@@ -17,6 +17,7 @@ from torchtitan_rl_ft.journal.stored_run import StoredRun
 from torchtitan_rl_ft.models.vision import is_text_model
 from torchtitan_rl_ft.plugins.loading import load
 from torchtitan_rl_ft.rollout.protocols import DataSource, GroupFilter, PluginContext
+from torchtitan_rl_ft.rollout.source_types import JsonSource
 from torchtitan_rl_ft.run_folder import RunFolder, job_inputs
 
 if TYPE_CHECKING:
@@ -33,10 +34,8 @@ def open_source(
     ConfigError."""
     data, journaling = sections.data, debug_mode.journaling(sections.rollout)
     if not data.path:
-        from torchtitan_rl_ft.rollout.source_types import WatchedSource  # slow to import
-
         source = load_data_source(sections.rl.data_source, context, journaling=journaling)
-        return cast(DataSource, WatchedSource(source, sections.rl.data_source_as_json))
+        return cast(DataSource, JsonSource(source)) if sections.rl.data_source_as_json else source
     from torchtitan_rl_ft.data.prompt_source import DatasetSource  # slow to import
 
     rl, cursor = sections.rl, _cursor(sections) if continues else None

@@ -1,130 +1,220 @@
-"""Finds rewards that no response can earn. A warning needs proof: a reward may want any format."""
+"""The reference check: tries a job's reward on made-up responses, to prove that it is wrong.
+
+A reward may want any format, so low scores alone prove nothing. A proof is a change that makes the
+reward work, such as another type of answer. It must also repeat, which rules out a reward that is
+random or keeps state. probe_texts.py writes the responses.
+"""
 
 from __future__ import annotations
 
 import asyncio
-import json
+import contextlib
+import functools
 import math
-import re
-from collections.abc import Awaitable, Callable, Iterator, Sequence
-from dataclasses import replace
-from typing import Any
+import random
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
 
 from torchtitan_rl_ft.config.derived.plugin_spec import BUILT_IN_REWARDS, PluginSpec
 from torchtitan_rl_ft.data.codec import Codec
-from torchtitan_rl_ft.data.thinking import END_TAGS, THINK, Thinking
 from torchtitan_rl_ft.plugins.protocols import Prompt, describe_prompt
-from torchtitan_rl_ft.plugins.typed_json import plain
-from torchtitan_rl_ft.rewards import swift
-from torchtitan_rl_ft.rewards.answers import final_answer, references
-from torchtitan_rl_ft.rewards.conventions import TRL, VERL
+from torchtitan_rl_ft.rewards.conventions import SWIFT_OPTION, TRL, VERL
+from torchtitan_rl_ft.rewards.questions import NoJudge, answering
 from torchtitan_rl_ft.rewards.weighted import Judged, Term, WeightedRewards
+from torchtitan_rl_ft.rollout import probe_texts
+from torchtitan_rl_ft.rollout.probe_texts import altered
 
-PROBED_ROWS = 4
+LIMIT_S = 60.0
+"""The whole check makes a few hundred calls at most. Only a slow reward reaches this limit."""
+
+REPEATS = 8
+"""How often each call of a proof must give the same score again."""
+
 _END_OF_PROMPT = "Assistant: <|im_start|>assistant\n"  # what rewards for early verl search for
-_FORMATS = (
-    "%s",
-    "\\boxed{%s}",
-    "#### %s",
-    "<answer>%s</answer>",
-    "Answer: %s",
-    "The answer is %s.",
-    "Final Answer: $\\boxed{%s}$",
-    '{"answer": "%s"}',
-    "<think>So.</think><answer>%s</answer>",
-    "<think>\nSo.\n</think>\n<answer>\n%s\n</answer>",
-    "<think>So.</think> <answer>\\boxed{%s}</answer>",
-    "<think>\nSo.\n</think>\n\n\\boxed{%s}",
-)
 
 
-class RewardFailed(Exception):
-    """A call of the reward has failed, which proves nothing about its scores."""
+class _NoScore(Exception):
+    """A call has failed or asked a judge, which proves nothing about the reward's scores."""
 
 
-def with_reference(prompts: Sequence[Prompt]) -> list[Prompt]:
-    """A few of the prompts whose answer a model could write, spread evenly."""
-    usable = [prompt for prompt in prompts if _reference(prompt.answer)]
-    return usable[:: math.ceil(len(usable) / PROBED_ROWS) or 1]
+@dataclass(frozen=True)
+class _Call:
+    """A response to a row, with its scores."""
+
+    row: Prompt
+    text: str
+    judged: Judged
+
+    def score(self, term: Term | None = None) -> float:
+        """The total reward, or else the term's part of it. Minus infinity if there is none."""
+        value = self.judged.rewards[0]
+        if term is not None:
+            own = self.judged.scores[term.name][0].value
+            value = math.nan if own is None else own * term.weight
+        return value if math.isfinite(value) else -math.inf
 
 
-async def reference_warning(
-    rewards: WeightedRewards,
-    codec: Codec,
-    prompts: Sequence[Prompt],
-    timeout_s: float,
-    training: Sequence[Prompt] = (),
-) -> str | None:
-    """Warn if no reference of `with_reference` beats a wrong answer, and a cause can be shown.
-    The prompts of an evaluation set are compared with those of `training`."""
-    known: list[tuple[Prompt, str, Judged]] = []
+class RewardProbe:
+    """Makes the reference check of one job's rewards.
 
-    async def judge(row: Prompt, text: str) -> Judged:
-        for known_row, known_text, judged in known:
-            if known_row is row and known_text == text:
-                return judged
-        known.append((row, text, await rewards.judge(row, [codec.as_sampled(text)])))
-        return known[-1][-1]
+    Attributes:
+        problems: What `run` has proved, with the remedies.
+    """
 
-    async def wins(rows: Sequence[Prompt], start: str = "") -> bool:
-        for row in rows:
-            for texts in _pairs(row):
-                right, wrong = [reward_of(await judge(row, start + text)) for text in texts]
-                if right > wrong:
-                    return True
-        return False
+    def __init__(self, rewards: WeightedRewards, codec: Codec) -> None:
+        self.problems: list[str] = []
+        self._rewards, self._codec = rewards, codec
+        self._encode = functools.cache(codec.encode_prompt)
+        self._asked_judge = False
 
-    is_verl = any(term.convention == VERL.name for term in rewards.terms)
-    try:
-        async with asyncio.timeout(timeout_s):
-            if prompts and (terms := await _needing_strings(judge, rewards.terms, prompts[0])):
+    async def run(self, rows: Mapping[str, Sequence[Prompt]], tagged: Prompt | None) -> None:
+        """Make the check. Raises TimeoutError after LIMIT_S.
+
+        Args:
+            rows: Prompts with a reference answer, by the name of their evaluation set. The training
+                prompts have an empty name.
+            tagged: A prompt that opens a tag for its response, if there is one.
+        """
+        async with answering(self._refuse_question), asyncio.timeout(LIMIT_S):
+            for name, prompts in rows.items():
+                problem = await self._check_rows(prompts, rows.get("", ()) if name else ())
+                if problem:
+                    self.problems.append(f"evaluation set {name}: {problem}" if name else problem)
+                    break  # Other sets would mostly repeat it.
+            if tagged:
+                with contextlib.suppress(_NoScore):
+                    await self._check_tag(tagged)
+
+    async def _check_rows(self, rows: Sequence[Prompt], training: Sequence[Prompt]) -> str | None:
+        with contextlib.suppress(_NoScore):
+            if terms := await self._needing_strings(rows[0]):
                 return _ask_for_strings(terms)
-            if not prompts or await wins(prompts):
-                return None
-            if any(term.spec in BUILT_IN_REWARDS and term.weight > 0 for term in rewards.terms):
-                cause = "The built-in reward cannot read it: check data.answer_key"
-            elif await wins(other := list(_with_other_type(prompts[0]))):
-                cause = f"The reward works with {other[0].answer!r:.60}: convert the answer"
-            elif is_verl and await wins(prompts[:1], _END_OF_PROMPT):
-                cause = "The reward looks for the prompt in solution_str: remove that step"
-            elif await wins(training):
-                cause = "It works in training: check this set's answers, and how it scores them"
-            else:
-                return None
-    except (RewardFailed, TimeoutError):
+        with contextlib.suppress(_NoScore):
+            if not await self._win(rows) and (cause := await self._cause(rows, training)):
+                return (
+                    "rl.reward scores the reference answer no higher than a wrong one: "
+                    f"{describe_prompt(rows[0])} has the answer {rows[0].answer!r:.60} of type "
+                    f"{type(rows[0].answer).__name__}. {cause}"
+                )
         return None
-    return (
-        "rl.reward scores the reference answer no higher than a wrong one: "
-        f"{describe_prompt(prompts[0])} has the answer {prompts[0].answer!r:.60} of type "
-        f"{type(prompts[0].answer).__name__}. {cause}"
-    )
 
+    async def _cause(self, rows: Sequence[Prompt], training: Sequence[Prompt]) -> str | None:
+        """Find out why no reference answer of `rows` beats a wrong one."""
+        terms = self._rewards.terms
 
-async def _needing_strings(
-    judge: Callable[[Prompt, str], Awaitable[Judged]], terms: Sequence[Term], prompt: Prompt
-) -> list[Term]:
-    """The functions that give all responses one score as messages, but not as strings."""
+        async def works_with(others: Sequence[Prompt], start: str = "") -> bool:
+            win = await self._win(others, start)
+            # A reward with state may have begun to work meanwhile, so try the first row again.
+            return bool(win) and await self._repeats(win) and not await self._win(rows[:1])
 
-    async def scores(row: Prompt, of: list[Term]) -> dict[str, set[float | None]]:
-        """By name. It stops when each function has given two."""
-        found: dict[str, set[float | None]] = {term.name: set() for term in of}
-        for text in (text for pair in _pairs(row) for text in pair):
-            if all(len(values) > 1 for values in found.values()):
-                break
-            judged = await judge(row, text)
-            for name, values in found.items():
-                (score,) = judged.scores[name]
-                if not score.error and score.value is not None:
-                    values.add(score.value)
+        for term in terms:
+            is_built_in = term.spec in BUILT_IN_REWARDS and term.weight > 0
+            if is_built_in and not await self._win(rows, term=term):
+                return "The built-in reward cannot read it: check data.answer_key"
+        for other in probe_texts.with_other_type(rows[0]):
+            if await works_with([other]):
+                return f"The reward works with {other.answer!r:.60}: convert the answer"
+        is_verl = any(term.convention == VERL.name for term in terms)
+        if is_verl and await works_with(rows[:1], _END_OF_PROMPT):
+            return "The reward looks for the prompt in solution_str: remove that step"
+        if await works_with(training):
+            return "It works in training: check this set's answers, and how it scores them"
+        return None
+
+    async def _needing_strings(self, row: Prompt) -> list[Term]:
+        """The functions that give all responses one score as messages, but not as strings."""
+        suspects = [term for term in self._rewards.terms if term.convention == TRL.name]
+        if not (suspects and isinstance(row.raw, list)):
+            return []
+        varied = await self._differences(row, suspects)
+        suspects = [term for term in suspects if term not in varied]
+        found = []
+        as_text = replace(row, raw=row.question)
+        for term, as_strings in (await self._differences(as_text, suspects)).items():
+            as_messages = [await self._call(row, call.text) for call in as_strings]
+            is_flat = len({call.score(term) for call in as_messages}) == 1
+            if is_flat and await self._repeats([*as_strings, *as_messages], term):
+                found.append(term)
         return found
 
-    if not isinstance(prompt.raw, list):
+    async def _differences(self, row: Prompt, terms: list[Term]) -> dict[Term, list[_Call]]:
+        """For each of `terms` whose scores vary, two calls that show it."""
+        found: dict[Term, list[_Call]] = {}
+        first = None
+        for text in (text for pair in probe_texts.pairs(self._codec, row) for text in pair):
+            if len(found) == len(terms):
+                break
+            call = await self._call(row, text)
+            first = first or call
+            for term in terms:
+                if call.score(term) != first.score(term):
+                    found.setdefault(term, [first, call])
+        return found
+
+    async def _check_tag(self, row: Prompt) -> None:
+        """Find the functions that give their best score only if the response repeats the tag."""
+        tag = probe_texts.open_tag(self._codec, row.text)
+        rests = probe_texts.continuations(row, tag)
+        tagged = [await self._call(row, tag + rest) for rest in rests]
+        best = {term: _best(tagged, term) for term in self._rewards.terms}
+        usual: list[_Call] = []
+        other = altered(tag)  # Another tag in front rules out a reward for length.
+        for text in (start + rest for start in ("", other) for rest in rests):
+            usual.append(call := await self._call(row, text))
+            best = {term: top for term, top in best.items() if top.score(term) > call.score(term)}
+            if not best:
+                return
+        for term, top in best.items():
+            # A reward model likes some texts best by chance, but it also tells other tags apart.
+            rest = top.text.removeprefix(tag)
+            one, two = [await self._call(row, start + rest) for start in (other, altered(other))]
+            is_proof = one.score(term) == two.score(term) < top.score(term)
+            if is_proof and await self._repeats([top, one], term):
+                self.problems.append(
+                    f"the reward {term.name} gives {_shown(top.score(term))} to a response that "
+                    f"starts with {tag}, and at most {_shown(_best(usual, term).score(term))} "
+                    f"without it. The prompt has already opened {tag}, so the model does not write "
+                    "it: make that tag optional in the function"
+                )
+
+    async def _win(
+        self, rows: Sequence[Prompt], start: str = "", term: Term | None = None
+    ) -> list[_Call]:
+        """The first right response that beats its wrong one, and that one. Empty if none does."""
+        for row in rows:
+            for texts in probe_texts.pairs(self._codec, row):
+                right, wrong = [await self._call(row, start + text) for text in texts]
+                if right.score(term) > wrong.score(term):
+                    return [right, wrong]
         return []
-    suspects = [term for term in terms if term.convention == TRL.name]
-    as_messages = await scores(prompt, suspects)
-    suspects = [term for term in suspects if len(as_messages[term.name]) == 1]
-    as_strings = await scores(replace(prompt, raw=prompt.question), suspects)
-    return [term for term in suspects if len(as_strings[term.name]) > 1]
+
+    async def _repeats(self, calls: list[_Call], term: Term | None = None) -> bool:
+        """Whether the calls keep their scores, in an order that no counter would follow."""
+        for call in random.Random(0).sample(calls * REPEATS, len(calls) * REPEATS):
+            if (await self._call(call.row, call.text)).score(term) != call.score(term):
+                return False
+        return True
+
+    async def _call(self, row: Prompt, text: str) -> _Call:
+        """Raises _NoScore."""
+        self._asked_judge = False
+        response = self._codec.as_sampled(text, self._encode(row.text))
+        judged = await self._rewards.judge(row, [response])
+        if self._asked_judge or any(score.error for (score,) in judged.scores.values()):
+            raise _NoScore
+        return _Call(row, text, judged)
+
+    async def _refuse_question(self, question: bytes) -> str:
+        self._asked_judge = True
+        raise NoJudge("a judge does not answer in the reference check")
+
+
+def _best(calls: Iterable[_Call], term: Term) -> _Call:
+    return max(calls, key=lambda call: call.score(term))
+
+
+def _shown(reward: float) -> str:
+    return f"{reward:g}" if math.isfinite(reward) else "no reward"
 
 
 def _ask_for_strings(terms: Sequence[Term]) -> str:
@@ -132,135 +222,12 @@ def _ask_for_strings(terms: Sequence[Term]) -> str:
         if PluginSpec.parse(term.spec).is_object:  # it takes no options
             return (
                 f"define {term.name} in a file of its own, and pass the text "
-                f"'file.py:name?{swift.OPTION}' with its file and name instead of the object"
+                f"'file.py:name?{SWIFT_OPTION}' with its file and name instead of the object"
             )
-        return f"write '{term.spec}{'&' if '?' in term.spec else '?'}{swift.OPTION}'"
+        return f"write '{term.spec}{'&' if '?' in term.spec else '?'}{SWIFT_OPTION}'"
 
     return (
         f"{', '.join(term.name for term in terms)} in rl.reward: right and wrong answers get the "
         "same score as lists of messages, which TRL passes for this data. Their scores differ as "
         f"strings, which ms-swift passes. For strings, {' and '.join(map(remedy, terms))}"
     )
-
-
-def _with_other_type(prompt: Prompt) -> Iterator[Prompt]:
-    """The row with "44" for 44.0 or ["44"], or with 44 for "44"."""
-    stored, text = plain(prompt.answer), _reference(prompt.answer)
-    answer = int(text) if stored == text and re.fullmatch(r"0|-?[1-9]\d{,17}", text) else text
-    if answer != stored and len(references(stored)) == 1:
-        columns = {k: answer if plain(v) == stored else v for k, v in prompt.columns.items()}
-        yield replace(prompt, answer=answer, columns=columns)
-
-
-def open_tag(prompt: str) -> str:
-    """The tag, such as `<think>`, that a prompt opens for the response. Empty if there is none."""
-    found = re.search(r"<\w+>$", prompt.rstrip()[-80:])
-    return found[0] if found else Thinking().after_prompt(prompt).opened
-
-
-async def repeated_tag_warnings(
-    rewards: WeightedRewards, codec: Codec, prompt: Prompt, timeout_s: float
-) -> list[str]:
-    """Names each function that gives its best score only if the response repeats `open_tag`."""
-    tag, answer = open_tag(prompt.text), final_answer(_reference(prompt.answer)) or "1"
-    end = tag.replace("start", "end") if "start" in tag else f"{tag[0]}/{tag[1:]}"
-    rests = [
-        f"{inner}So.{inner}{end}{gap}{form % answer}"
-        for inner, gap in (("", ""), ("", " "), ("\n", "\n"), ("\n", "\n\n"))
-        for form in (
-            "%s",
-            "\\boxed{%s}",
-            f"<answer>{inner}%s{inner}</answer>{inner}",
-            f"<answer>{inner}%s{inner}</answer>",
-        )
-    ]
-    rests += [f"So.{end}<{name}>{answer}</{name}>" for name in _tags(prompt)]
-
-    async def best(*starts: str) -> dict[str, float]:
-        found: dict[str, float] = {}
-        for text in dict.fromkeys(start + rest for start in starts for rest in rests):
-            judged = await rewards.judge(prompt, [codec.as_sampled(text)])
-            for term in rewards.terms:
-                value = judged.scores[term.name][0].value
-                value = -math.inf if value is None else value * term.weight
-                found[term.name] = max(value, found.get(term.name, value))
-        return found
-
-    try:
-        async with asyncio.timeout(timeout_s):
-            # Another tag rules out a reward for length, and the repetition a random one.
-            repeated, usual, again = await best(tag), await best("", _altered(tag)), await best(tag)
-    except (RewardFailed, TimeoutError):
-        return []
-    return [
-        f"the reward {name} gives {_shown(score)} to a response that starts with {tag}, and at "
-        f"most {_shown(usual[name])} without it. The prompt already ends with {tag}, so the model "
-        "does not write it: make that tag optional in the function"
-        for name, score in repeated.items()
-        if usual[name] < score == again[name]
-    ]
-
-
-def _tags(prompt: Prompt) -> list[str]:
-    return list(dict.fromkeys(re.findall(r"</(\w+)>", prompt.text)))[:4]
-
-
-def reward_of(judged: Judged) -> float:
-    """Minus infinity if the response is unscored. Raises RewardFailed."""
-    if errors := [score.error for (score,) in judged.scores.values() if score.error]:
-        raise RewardFailed(errors[0])
-    return -math.inf if math.isnan(judged.rewards[0]) else judged.rewards[0]
-
-
-def _shown(reward: float) -> str:
-    return f"{reward:g}" if math.isfinite(reward) else "no reward"
-
-
-def right_and_wrong(prompt: Prompt, texts: Sequence[str]) -> Iterator[tuple[str, str]]:
-    """`_pairs` for any answer, after `texts` and some ways to write that answer as a whole."""
-    answer = plain(prompt.answer)
-    whole = [*texts, str(prompt.answer), json.dumps(answer)]
-    if isinstance(answer, list):
-        whole += [between.join(map(str, answer)) for between in (" ", ",", ", ")]
-    yield from ((text, _altered(text)) for text in dict.fromkeys(whole))
-    if _reference(prompt.answer):
-        yield from _pairs(prompt)
-
-
-def _pairs(prompt: Prompt) -> Iterator[tuple[str, str]]:
-    """A right and a wrong response in each format."""
-    reference = _reference(prompt.answer)
-    right = final_answer(reference)
-    wrong = _altered(right)
-    while wrong in references(plain(prompt.answer)):
-        wrong += "1"
-    # The prompt may ask for tags of its own, or open the thinking block.
-    tags = _tags(prompt)
-    formats = [*_FORMATS, "\n".join(f"<{tag}>\n%s\n</{tag}>" for tag in tags) or "%s"]
-    formats += [f"<{tag}>%s</{tag}>" for tag in tags]
-    if opened := Thinking().after_prompt(prompt.text).opened:
-        formats = [f if THINK in f else f"So.{END_TAGS[THINK]} {f}" for f in formats]
-        formats = [
-            f.removeprefix(THINK).replace(END_TAGS[THINK], END_TAGS[opened]) for f in formats
-        ]
-    for form in dict.fromkeys(formats):
-        yield form.replace("%s", right), form.replace("%s", wrong)
-    if reference != right:  # a worked solution
-        yield reference, reference.replace(right, wrong)
-    if isinstance(plain(prompt.answer), list):  # the list itself may be the answer
-        yield str(prompt.answer), _altered(str(prompt.answer))
-
-
-def _reference(answer: Any) -> str:
-    """One accepted answer as a model would write it (44 for 44.0), or else nothing."""
-    try:
-        return min(references(plain(answer)), key=len, default="").strip()
-    except ValueError:
-        return ""
-
-
-def _altered(answer: str) -> str:
-    """Another answer of the same length and shape, which a reward for form scores the same."""
-    wrapped = {"9": "1", "z": "a", "Z": "A"}
-    other = "".join(wrapped.get(c, chr(ord(c) + 1)) if c.isalnum() else c for c in answer)
-    return other if other != answer else "0" * len(answer)
