@@ -104,6 +104,6 @@ async def test_an_evaluation_shows_failed_episodes(tmp_path, monkeypatch):
     episodes = [answer["episode"] for answer in record["answers"]]
     assert [e["outcome"] for e in episodes] == ["done", "failed", "timeout", "done"]
     assert "ConnectionError" in episodes[1]["error"] and len(episodes[1]["messages"]) == 1
-    expected = {"prompts": 4, "failed": 1, "accuracy": 0.5, "reward/mean": 2.5 / 4}
-    assert record.items() >= (expected | {"episodes/timeout": 1}).items()
+    expected = {"prompts": 4, "failed": 1, "accuracy": 2 / 3, "reward/mean": 2.5 / 3}
+    assert record.items() >= (expected | {"episodes/timeout": 1, "incomplete": True}).items()
     assert eval_samples(host.eval_path)["answers"][0]["prompt"] == "Well?"
