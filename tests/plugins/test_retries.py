@@ -286,3 +286,24 @@ async def test_waiting_samples_share_one_test_of_the_control(tmp_path):
     for each in tries:
         each.close()
     assert waits.samples == 0
+
+
+@pytest.mark.parametrize("repeatable", [True, False])
+@on_jumping_clock
+async def test_the_last_call_that_an_outage_has_left_hanging_is_tried_again(tmp_path, repeatable):
+    async def repeat(call):
+        return True
+
+    control, config = Control(repeat), sections()
+    control.offer(lambda: "a call")
+    losses = Losses(tmp_path / "history.json", config, batches=1)
+    retries = Retries(TrainingWaits(config.environment, EventList(), losses), "g", Prompt("1>"))
+    others, last = Tries(retries, "code", control), Tries(retries, "code", control)
+    late = Failure("no answer", timed_out=True)
+    await others.failed(late, range(GROUPS * SAMPLES - 1))
+    assert await last.failed(late, [0], repeatable=repeatable) is Verdict.RETRY
+    others.close()
+    await asyncio.sleep(300)
+    assert await last.failed(late, [0], repeatable=repeatable) is Verdict.RETRY
+    await asyncio.sleep(300)
+    assert await last.failed(late, [0], repeatable=repeatable) is Verdict.UNSCORED

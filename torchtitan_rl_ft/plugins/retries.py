@@ -19,6 +19,7 @@ import asyncio
 import contextlib
 import enum
 import logging
+import math
 from collections import Counter
 from collections.abc import Generator, Sequence
 from dataclasses import dataclass
@@ -93,8 +94,8 @@ class Tries:
         """The positions in the group of the samples that wait."""
         self.failure = Failure("")
         self.count = 0
-        self.since_s = 0.0
-        """Since when the call has failed, and has been rare."""
+        self.rare_since_s = math.inf
+        """When the call first failed while that was rare. Infinite while it is not rare."""
         self.wants_fresh_worker = False
         """Whether the call has just failed again in a worker in which it had failed before."""
         self.penalty: Penalty | None = None
@@ -123,7 +124,6 @@ class Tries:
         self.wants_fresh_worker = failure.worker is not None and failure.worker in self._workers
         self._workers.add(failure.worker)
         if self.count == 1:
-            self.since_s = clock.now()
             logger.info("%s\n%s", self, failure.traceback)
         self._blamable += not failure.blameless
         repeats = self._blamable > 1 and not self.wants_fresh_worker
@@ -251,9 +251,9 @@ class TrainingWaits(Waits):
         self.advanced()
 
     async def gives_up(self, tries: Tries) -> bool:
-        if not await self._is_rare(tries):
-            tries.since_s = clock.now()
-        elif clock.now() - max(tries.since_s, tries.control.works_since_s) >= RARE_S:
+        is_rare = await self._is_rare(tries)
+        tries.rare_since_s = min(tries.rare_since_s, clock.now()) if is_rare else math.inf
+        if clock.now() - max(tries.rare_since_s, tries.control.works_since_s) >= RARE_S:
             self._give_up(tries)
             return True
         self._limit_wait(tries)
