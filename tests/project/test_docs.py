@@ -10,7 +10,7 @@ import pytest
 
 from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.config.schema.keys import load_schema
-from torchtitan_rl_ft.config.schema.retired import RETIRED
+from torchtitan_rl_ft.config.schema.retired import DELETED, RETIRED
 
 ROOT = Path(__file__).parents[2]
 TREES = "torchtitan_rl_ft tests benchmarks examples bootstrap manual docs grafana .ci .github"
@@ -29,6 +29,7 @@ FILE_ENDINGS = (".py", ".toml", ".json", ".jsonl", ".csv", ".yaml", ".md", ".saf
 # Names that only look like our keys.
 NOT_KEYS = {
     "keys.md": set(RETIRED),
+    "CHANGELOG.md": set(DELETED),
     "CONTRIBUTING.md": {"job.sections.rl.hints"},
     "troubleshooting.md": {"training.stepz"},
     "lora.md": {"lora.self_attn_q_proj_lora_B"},
