@@ -31,6 +31,7 @@ def unpack(folder, release=FIRST):
     Returns the run folder."""
     extract(release.folder / "killed_run.tar.xz", folder)
     relocate(folder, release, PLACEHOLDERS, (str(folder.resolve()), socket.gethostname()))
+    upgrade_job_file(folder)
     return folder / "run"
 
 
@@ -50,7 +51,14 @@ def unpack_mirror(folder, release=FOURTH, *, same_path=False, completed=False):
         relocate(folder, release, PLACEHOLDERS, (str(folder.resolve()), PLACEHOLDERS[1]))
     for file in folder.glob("mirror/*.json"):
         os.utime(file, (time.time() - 86400,) * 2)
+    upgrade_job_file(folder)
     return folder / "mirror"
+
+
+def upgrade_job_file(folder):
+    """Take the changelog's upgrade step in the user's own file. What the run stored stays."""
+    file = folder / "job.toml"
+    file.write_text(re.sub(r"(?m)^max_reward_failures = .*\n", "", file.read_text()))
 
 
 def extract(file, folder):

@@ -5,6 +5,7 @@ import re
 import shutil
 import time
 
+import msgspec
 import numpy as np
 import pytest
 from safetensors.numpy import load_file
@@ -12,12 +13,15 @@ from safetensors.numpy import load_file
 from torchtitan_rl_ft import cli
 from torchtitan_rl_ft.config.derived.cluster_plan import ClusterPlan
 from torchtitan_rl_ft.config.resolve import Resolved
+from torchtitan_rl_ft.config.schema.retired import DELETED
 from torchtitan_rl_ft.journal.audit import audit
 from torchtitan_rl_ft.liveness.error_record import ErrorRecord
 from torchtitan_rl_ft.observability.ettr import measure
 from torchtitan_rl_ft.observability.events import read_events
-from torchtitan_rl_ft.plugins.history import PluginHistory
+from torchtitan_rl_ft.plugins import history
+from torchtitan_rl_ft.rewards.scores import Score
 from torchtitan_rl_ft.rollout.dumps import load_dump
+from torchtitan_rl_ft.rollout.episode_state import End, Record
 from torchtitan_rl_ft.run_folder import RunFolder
 from torchtitan_rl_ft.trainer.train_dumps import load_train_dump
 
@@ -25,9 +29,17 @@ from .harness import edit_journal, read_lines
 from .in_process import InProcessWorkspace
 from .releases import FIFTH, FIRST, FOURTH, RELEASES, SECOND, SIXTH, THIRD
 
-of_the_data_job = pytest.mark.parametrize("killed", [SECOND], indirect=True, ids=str)
 of_the_episode_job = pytest.mark.parametrize("killed", [THIRD], indirect=True, ids=str)
 of_the_agent_job = pytest.mark.parametrize("killed", [FOURTH], indirect=True, ids=str)
+
+END_OF_615361AC = (
+    b'{"type":"End","outcome":"done","error":"","took_s":0.5,"reward":1.0,"scores":{"a":{"valu'
+    b'e":0.5,"extras":{"acc":1.0},"error":null,"cause":"","contact":{"services":[],"status":0,'
+    b'"unreachable":false,"unanswered":false,"indirect":false,"shared":false,"unfinished":fals'
+    b'e}},"b":{"value":null,"extras":{},"error":"ValueError: no","cause":"response","contact":'
+    b'{"services":[],"status":0,"unreachable":false,"unanswered":false,"indirect":false,"share'
+    b'd":false,"unfinished":false}}}}'
+)
 
 
 @pytest.fixture(params=RELEASES, ids=str)
@@ -61,8 +73,10 @@ def test_a_broken_ledger_exits_with_1(killed):
 def test_the_resolved_configuration(killed):
     stored = json.loads((killed.run / "config.resolved.json").read_text())["values"]
     stored["job"]["dump_folder"] = str(killed.run)
+    kept = {f"{s}.{k}": value for s, keys in stored.items() for k, value in keys.items()}
+    kept = {path: value for path, value in kept.items() if path not in DELETED}
     job = Resolved.read(killed.run)
-    assert {s: {k: job.get(f"{s}.{k}") for k in keys} for s, keys in stored.items()} == stored
+    assert {path: job.get(path) for path in kept} == kept
 
 
 def test_the_event_log(killed):
@@ -85,14 +99,23 @@ def test_the_serving_session(killed):
     assert killed.json("status") == []
 
 
-@of_the_data_job
-def test_the_plugin_history_is_read_and_written_as_before(killed):
+@pytest.mark.parametrize("killed", RELEASES[1:], indirect=True, ids=str)
+@pytest.mark.parametrize("batches", [0, 5])
+def test_the_plugin_history_leaves_it_to_the_journal_what_was_scored(
+    killed, monkeypatch, caplog, batches
+):
     path = killed.run / "plugins/history.json"
     stored = json.loads(path.read_text())
-    history = PluginHistory(path, stored["fingerprint"])
-    assert [suspect.deaths for suspect in history.suspects.values() if suspect.error] == [2]
-    history.save()
-    assert stored.keys() <= json.loads(path.read_text()).keys()
+    monkeypatch.setattr(history, "code_fingerprint", lambda sections: stored["fingerprint"])
+    losses = history.Losses(path, Resolved.read(killed.run).sections, batches)
+    assert stored["proven"] and losses.proven == bool(batches)
+    assert losses.allows(4) and not losses.allows(5)  # one prompt group
+    assert "damaged" not in caplog.text
+
+
+def test_the_end_of_an_episode_keeps_its_scores():
+    scores = {"a": Score(0.5, {"acc": 1.0}), "b": Score(error="ValueError: no")}
+    assert msgspec.json.decode(END_OF_615361AC, type=Record) == End("done", "", 0.5, 1.0, scores)
 
 
 @pytest.mark.extended

@@ -64,6 +64,10 @@ class ResumedJob:
         assert after[4]["grad_norm"] == pytest.approx(before[4]["grad_norm"], rel=1e-3)
         assert after[5]["logprob_diff/mean"] < 1e-3
 
+    def test_no_sample_is_lost_and_the_code_counts_as_proven(self, workspace, job):
+        history = json.loads((workspace.run / "plugins/history.json").read_text())
+        assert (history["proven"], history["lost"]) == (True, 0)
+
     def test_a_session_of_the_release_is_taken_over(self, workspace, job):
         assert "reattach" in [event.get("phase") for event in events(workspace, "run")]
 
@@ -82,11 +86,15 @@ class TestPluginJob(ResumedJob):
 
 
 class ResumedDataJob(ResumedJob):
+    left_out = frozenset()
+    """The rows that the release did not train on."""
+
     def test_the_data_continues_at_its_row_with_the_same_split(self, workspace, job):
         samples = samples_of(workspace, job)
         visits = {(s.prompt["epoch"], s.prompt["index"]): s.prompt["text"] for s in samples}
         assert len(visits) == 4 * job.steps
-        first, *later = ({i: text for (e, i), text in visits.items() if e == n} for n in range(3))
+        rows = {(e, i): text for (e, i), text in visits.items() if i not in self.left_out}
+        first, *later = ({i: text for (e, i), text in rows.items() if e == n} for n in range(3))
         assert later == [first, first]  # the release was killed in the second epoch
         assert all(10 <= sample.reward <= 11 for sample in samples)
 
@@ -102,10 +110,31 @@ class ResumedDataJob(ResumedJob):
 
 class TestDataJob(ResumedDataJob):
     release = SECOND
+    left_out = frozenset({6})
 
-    def test_the_quarantine_holds(self, workspace, job):
-        assert (workspace.path / "crashes.txt").read_text() == "crash\n" * 2  # the release's
-        assert 6 not in {sample.prompt["index"] for sample in samples_of(workspace, job)}
+    @pytest.fixture(scope="class")
+    @classmethod
+    def job(cls, workspace, sealed):
+        """The release had quarantined the prompt on which the filter crashes. Its user now removes
+        that filter. A session refuses such a change, so this one never had the filter."""
+        for session in (workspace.path / "session", workspace.sessions / "released"):
+            record = json.loads((session / "session.json").read_text())
+            record["frozen"]["rl.filter"] = ""
+            (session / "session.json").write_text(json.dumps(record))
+        file = workspace.path / "job.toml"
+        file.write_text(file.read_text().replace('filter = "reward:crash_on_one_prompt"', ""))
+        return resume(workspace)
+
+    def test_the_quarantined_prompt_is_trained(self, workspace, job):
+        assert 6 in {sample.prompt["index"] for sample in samples_of(workspace, job)}
+
+
+def test_a_filter_that_still_crashes_ends_the_job_and_leaves_the_run_whole(tmp_path):
+    with Workspace(tmp_path, SECOND).restore() as workspace:
+        workspace.start_job()
+        assert workspace.exit_code() == 1 and "SIGABRT" in workspace.log(), workspace.log()
+    ledger = workspace.json("report", "run", "--ledger")
+    assert ledger["ok"] and ledger["tip"]["step"] == SECOND.sealed
 
 
 class TestEpisodeJob(ResumedDataJob):
@@ -167,9 +196,10 @@ class TestAgentJob(ResumedDataJob):
 
 class ResumedScriptJob(ResumedDataJob):
     @pytest.fixture(scope="class")
-    def has_same_python(self, tmp_path_factory):
+    @classmethod
+    def has_same_python(cls, tmp_path_factory):
         """Under another minor version, the script's functions count as edited."""
-        fresh = Workspace(tmp_path_factory.mktemp("fresh"), self.release)
+        fresh = Workspace(tmp_path_factory.mktemp("fresh"), cls.release)
         return fresh.restore().has_usable_objects()
 
     def test_a_row_keeps_its_text_and_the_tokens_of_its_images(self, workspace, job):
