@@ -191,7 +191,7 @@ async def test_an_evaluation_waits_too(sandbox, monkeypatch):
 @pytest.mark.parametrize("where", ["constructor", "step"])
 async def test_a_permanent_outage_ends_the_job_and_a_resume_waits(sandbox, where):
     job = sandbox(environment__outage_timeout_s=0.2, rl__groups_per_step=2)
-    message = r"is away.* for 0.2 s \(environment.outage_timeout_s\)"
+    message = r"ConnectionError: .* for 0.2 s \(environment.outage_timeout_s\)"
     async with job.running(steps=2) as host:
         await fail_in_step_2(job, host, where)
         with pytest.raises(NothingToLearn, match=message):
