@@ -2,8 +2,8 @@
 
     python -m benchmarks.waiting_rewards [--quick] [--verify] [--out FILE]
 
-Each trial loads the reward from a file with a job's default settings, scores one response, and then
-32 groups of 8. So the second time includes the start of all workers but the first.
+Each trial loads the reward from a file with `rl.reward_concurrency = 256`, scores one response, and
+then 32 groups of 8.
 """
 
 from __future__ import annotations
@@ -40,7 +40,8 @@ async def timed(rewards: WeightedRewards, groups: int, size: int) -> float:
 
 async def trial(file: Path) -> tuple[float, float]:
     context = PluginContext(0, tiny_tokenizer(), file.parent)
-    rewards = await open_rewards(resolve([f"--rl.reward={file}:reward"]), context, print)
+    job = resolve([f"--rl.reward={file}:reward", "--rl.reward_concurrency=256"])
+    rewards = await open_rewards(job, context, print)
     try:
         return await timed(rewards, 1, 1), await timed(rewards, 32, 8)
     finally:

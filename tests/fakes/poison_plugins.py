@@ -60,17 +60,17 @@ def misbehave(where, text):
         globals()[name]()
 
 
-def reward(question, answer):
-    misbehave("reward", question.text)
-    return sorting.reward(question, answer)
+def reward(prompt, response):
+    misbehave("reward", prompt.text)
+    return sorting.reward(prompt, response)
 
 
-def no_return(question, answer):
-    sorting.reward(question, answer)
+def no_return(prompt, response):
+    sorting.reward(prompt, response)
 
 
-def first_prompt_only(question, answer):
-    return sorting.reward(question, answer) if (question.epoch, question.index) == (0, 0) else None
+def first_prompt_only(prompt, response):
+    return sorting.reward(prompt, response) if (prompt.epoch, prompt.index) == (0, 0) else None
 
 
 async def async_reward(prompt, response):

@@ -11,8 +11,8 @@ import pytest
 from torchtitan_rl_ft.liveness import stall_limit
 from torchtitan_rl_ft.plugins.workers import child
 from torchtitan_rl_ft.plugins.workers.channel import Channel, WorkerTimeout
-from torchtitan_rl_ft.plugins.workers.process import WorkerDied
-from torchtitan_rl_ft.rewards.pool import WorkerPool
+from torchtitan_rl_ft.plugins.workers.process import Worker, WorkerDied, WorkerRefused
+from torchtitan_rl_ft.rewards.pool import Question, WorkerPool
 
 WORKER = """
 import os, time
@@ -20,7 +20,7 @@ from torchtitan_rl_ft.plugins.workers.child import ParentChannel
 
 def call(request):
     exec(request["code"])
-    return {"pid": os.getpid()}
+    return {"code": request["code"]}
 
 ParentChannel(0, 1).serve({}, call)
 """
@@ -35,11 +35,31 @@ async def ends():
         channel.close()
 
 
+def pool_of(program, size=1):
+    async def spawn(stacks):
+        ours, theirs = socket.socketpair()
+        with ours, theirs:
+            channel, end = await Channel.open(ours), theirs.fileno()
+            process = await asyncio.create_subprocess_exec(
+                sys.executable, "-c", program, stdin=end, stdout=end, start_new_session=True
+            )
+        return Worker(channel, process.pid, stacks, process)
+
+    return WorkerPool(spawn, size=size)
+
+
 @pytest.fixture
 async def pool():
-    pool = WorkerPool([sys.executable, "-c", WORKER], size=1, timeout_s=30)
+    pool = pool_of(WORKER)
     yield pool
     await pool.close()
+
+
+async def ask(pool, code="", timeout_s=30):
+    """Return the pid of the worker that has run `code`."""
+    await pool.ask_in_order([Question("f", {"code": code}, timeout_s)], answers := [])
+    assert answers[0]["code"] == code
+    return answers[0]["pid"]
 
 
 async def sent(channel, *limits_s):
@@ -91,19 +111,53 @@ async def test_an_answer_that_is_too_large_becomes_an_error(ends, monkeypatch):
 
 
 async def test_a_fork_that_returns_does_not_answer(pool):
-    first = await pool.ask({"code": ""})
-    assert await pool.ask({"code": "os.fork() and os.wait()"}) == first
+    first = await ask(pool)
+    assert await ask(pool, "os.fork() and os.wait()") == first
 
 
 async def test_a_death_is_seen_although_a_fork_holds_the_channel(pool):
     with pytest.raises(WorkerDied, match="exit code 3"):
-        await pool.ask({"code": "os._exit(3) if os.fork() else time.sleep(60)"})
+        await ask(pool, "os._exit(3) if os.fork() else time.sleep(60)")
 
 
 async def test_a_cancelled_call_leaves_no_process_and_no_descriptor(pool):
     before = psutil.Process().num_fds()
-    pid = (await pool.ask({"code": ""}))["pid"]
+    pid = await ask(pool)
     with pytest.raises(TimeoutError):
-        await asyncio.wait_for(pool.ask({"code": "time.sleep(60)"}), 0.05)
+        await asyncio.wait_for(ask(pool, "time.sleep(60)"), 0.05)
     await asyncio.sleep(0)
     assert not psutil.pid_exists(pid) and psutil.Process().num_fds() <= before
+
+
+async def test_a_late_or_dead_worker_is_replaced(pool):
+    first = await ask(pool)
+    with pytest.raises(WorkerTimeout, match="0.1 s"):
+        await ask(pool, "time.sleep(60)", 0.1)
+    assert not psutil.pid_exists(first)
+    second = await ask(pool)
+    with pytest.raises(WorkerDied):
+        await ask(pool, "os._exit(3)")
+    assert await ask(pool) not in (first, second)
+
+
+async def test_a_worker_that_is_replaced_finishes_its_call_first(pool):
+    first = await ask(pool)
+    running = asyncio.create_task(ask(pool, "time.sleep(0.1)"))
+    await asyncio.sleep(0)
+    await pool.replace(first)
+    second = await ask(pool)
+    assert await running == first != second and not psutil.pid_exists(first)
+
+
+async def test_no_more_workers_than_allowed():
+    pool = pool_of(WORKER, size=2)
+    try:
+        assert len(set(await asyncio.gather(*(ask(pool, str(i)) for i in range(10))))) == 2
+    finally:
+        await pool.close()
+
+
+async def test_a_worker_that_does_not_start_is_not_the_calls_fault():
+    with pytest.raises(WorkerRefused, match="ended") as refused:
+        await ask(pool_of("raise SystemExit(1)"))
+    assert refused.value.failure.blameless

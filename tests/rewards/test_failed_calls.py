@@ -1,340 +1,267 @@
-"""Which failures of a reward are waits, and which count against a response. Time is virtual."""
+"""A call that fails in a real worker gives no score, and is tried again."""
 
 import asyncio
-import itertools
-import random
-from collections import Counter
+import contextlib
 from dataclasses import replace
-from types import SimpleNamespace
+from pathlib import Path
 
 import pytest
-from torchtitan_rl_ft.plugins.network import Contact
-from torchtitan_rl_ft.rewards.culprits import GroupScoring
+from reward_bench import bench_in
+from rollout_parts import context
+from waiting import until
 
-from torchtitan_rl_ft.plugins import outages
-from torchtitan_rl_ft.rewards.scores import Score
+from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.models.tiny import make_tiny_model
+from torchtitan_rl_ft.plugins import retries
+from torchtitan_rl_ft.plugins.protocols import Prompt
+from torchtitan_rl_ft.plugins.retries import CallsKeepFailing
+from torchtitan_rl_ft.rewards.filters import FilterFailed, InProcessFilter, WorkerFilter
 
-JUDGE = ("judge:443",)
-ANSWERED = Contact(JUDGE, 200)
-NO_SCORE = "raised KeyError: 'score' (mine.py:3)"
-TIMED_OUT = "timed out after 10 s (rl.reward_timeout_s)"
+SOURCE = """
+import asyncio, os, sys, time, urllib.error
 
-REFUSED = Score.failed("raised OSError: refused (client.py:7)", Contact(JUDGE, unreachable=True))
-HTTP_404, HTTP_429, HTTP_500 = (Score.failed(NO_SCORE, Contact(JUDGE, s)) for s in (404, 429, 500))
-HUNG = Score.failed(TIMED_OUT, Contact(JUDGE, unanswered=True), hung=True)
-LATE = Score.failed("raised TimeoutError:  (mine.py:5)", Contact(JUDGE, unanswered=True))
-OPAQUE = Score.failed(NO_SCORE, ANSWERED)  # HTTP 200, with an error in the body
-UNSEEN = Score.failed("raised ConnectionError: away (mine.py:8)", Contact(unanswered=True))
-WRONG = Score.failed("raised AssertionError:  (mine.py:4)", ANSWERED)
-MALFORMED = Score.failed("raised ValueError: not a number (mine.py:9)", Contact())
-LOOPS = Score.failed(TIMED_OUT, Contact(), hung=True)
-SKIPS = Score(0)  # an answer for which the reward asks no service
-ELSEWHERE = Score(0, contact=Contact(("other:443",), 200))
+def note(file, text="x"):
+    with open(file, "a") as lines:
+        print(text, file=lines)
+    return len(open(file).readlines())
 
-each_form = pytest.mark.parametrize("form", ["each", "together"])
+def throw(error):
+    raise error
 
+def spoil():
+    global spoiled
+    spoiled = True
+    raise RuntimeError("device-side assert")
 
-class Job:
-    """A response is the reward that the judge gives it, or the result of its call."""
+FAULTS = {
+    "raise": lambda: 1 / 0,
+    "exit": lambda: sys.exit(0),
+    "crash": lambda: os._exit(3),
+    "hang": lambda: time.sleep(600),
+    "spoil": spoil,
+    "away": lambda: throw(ConnectionRefusedError()),
+    "refused": lambda: throw(urllib.error.URLError("too long")),
+}
+spoiled, left = False, []
 
-    def __init__(self, loop):
-        self.loop, self.now_s, self.prompts = loop, 0.0, itertools.count()
-        self.warnings, self.faults, self.calls, self.service = [], [], Counter(), lambda: None
-        self.outages = outages.Outages(400, 16, self.warnings.append, self.report)
-        self.has_cache = False
+def meet(name, texts):
+    # A response "7 second crash 2" crashes the first two calls of `second`.
+    note("calls", name)
+    assert not spoiled
+    if os.path.exists("outage"):
+        FAULTS[open("outage").read()]()
+    for text in texts:
+        if name in text.split() and note(text) <= float(text.split()[3]):
+            FAULTS[text.split()[2]]()
 
-    def report(self, name, cause, lasted_s):
-        self.faults.append(lasted_s)
+def first(completions):
+    meet("first", completions)
+    left[:] = [int(text.split()[0]) for text in completions]
+    return left
 
-    def away(self, error, seconds, after_s=0):
-        from_s = self.now_s + after_s
-        self.service = lambda: error if from_s <= self.now_s < from_s + seconds else None
+def second(completions):
+    meet("second", completions)
+    return left
 
-    def batch(self, groups, form="each"):
-        async def every():
-            scored = (self.group(each, i, form) for i, each in enumerate(groups))
-            return await asyncio.gather(*scored)
+async def waits(completions):
+    await asyncio.sleep(0.001)
+    meet("waits", completions)
+    return left
 
-        began_s, found = self.now_s, self.loop.run_until_complete(every())
-        self.took_s = self.now_s - began_s
-        assert not self.outages.waits and not self.outages.callers
-        return [[s.cause if s.error else s.value for s in group] for group in found]
+def size(completions):
+    return [100 * len(completions) + 0 / (len(completions) - 1)] * len(completions)
 
-    async def group(self, responses, generation_s, form):
-        prompt, cache = next(self.prompts), {}
+def one(solution_str):
+    return first([solution_str])[0]
 
-        def one(i):
-            if isinstance(responses[i], Score):
-                return responses[i]
-            found = cache.get(i) or self.service() or Score(responses[i], contact=ANSWERED)
-            if self.has_cache and not found.error:
-                cache[i] = Score(found.value)
-            return found
+def other(solution_str):
+    return second([solution_str])[0]
 
-        async def score(positions):
-            self.calls.update((prompt, i) for i in positions)
-            found = list(map(one, positions))
-            await asyncio.sleep(10 if any(s.error == TIMED_OUT for s in found) else 0.01)
-            if form == "each":
-                return found
-            errors = [each for each in found if each.error]
-            contact = max((each.contact for each in found), key=lambda each: each.used)
-            return errors[:1] * len(found) or [replace(each, contact=contact) for each in found]
-
-        with self.outages.expecting():
-            await asyncio.sleep(generation_s)
-        scoring = GroupScoring(score, self.outages, "f", prompt, 3, self.now_s)
-        return await getattr(scoring, form)(len(responses))
+async def keep(prompt, rewards):
+    meet("keep", [prompt.text])
+    return "low" if max(rewards) < 1 else None
+"""
+ERRORS = {
+    "raise": "raised ZeroDivisionError: division by zero (chain.py:",
+    "exit": "raised SystemExit: 0",
+    "crash": "its process ended (exit code 3)",
+    "hang": "timed out after 0.5 s (rl.reward_timeout_s)",
+    "spoil": "raised RuntimeError: device-side assert",
+    "away": "raised ConnectionRefusedError",
+    "refused": "raised URLError",
+}
 
 
 @pytest.fixture
-def job(monkeypatch):
-    def skip(seconds):
-        job.now_s += seconds
-        assert job.now_s < 1e5
-        return []
-
-    def now():
-        job.now_s += 1e-7
-        return job.now_s
-
-    with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner:
-        job = Job(loop := runner.get_loop())
-        loop.time, loop._selector.select = now, skip
-        monkeypatch.setattr(outages, "clock", SimpleNamespace(now=now))
-        yield job
+async def bench(tmp_path, monkeypatch):
+    async with bench_in(tmp_path, SOURCE, monkeypatch) as bench:
+        yield bench
 
 
-GOOD = [[1, 0, 1, 0]] * 4
-OUTAGES = [REFUSED, HTTP_404, HTTP_429, HTTP_500, HUNG, LATE, OPAQUE, UNSEEN]
+def faults(*names):
+    """A busy machine can make a working call miss a limit that is short enough for a hang."""
+    slow = pytest.mark.extended, pytest.mark.alone
+    return [pytest.param(name, marks=slow if name == "hang" else ()) for name in names]
 
 
-def scored(groups, cause="response"):
-    def result(response):
-        if not isinstance(response, Score):
-            return response
-        return cause if response.error else response.value
-
-    return [list(map(result, group)) for group in groups]
+def limit(fault):
+    return f"--rl.reward_timeout_s={0.5 if fault == 'hang' else 30}"
 
 
-@each_form
-@pytest.mark.parametrize("error", OUTAGES)
-def test_an_outage_of_minutes_only_costs_time(job, form, error):
-    groups = [[1, MALFORMED, 0], [1, SKIPS, ELSEWHERE], [0, 1, 1]]
-    for count, seconds in ((1, 60), (2, 320)):
-        job.batch(groups * 2, form)
-        job.away(error, seconds)
-        assert job.batch(groups, form) == scored(groups) and 0 < job.took_s - seconds < 40
-        assert len(job.faults) == 2 * count and job.faults[-2] is None
-        assert job.faults[-1] > seconds - 30
-    assert 3 <= len(job.warnings) <= 30 and error.error in job.warnings[0]
+def calls():
+    return Path("calls").read_text().split() if Path("calls").exists() else []
 
 
-@each_form
-@pytest.mark.parametrize("error", OUTAGES[:-1])
-def test_an_outage_that_meets_only_the_last_answer_costs_time_too(job, form, error):
-    job.away(error, 320, after_s=3.5)
-    assert job.batch([*GOOD, [SKIPS, 1]], form) == [*GOOD, [0, 1]] and job.took_s > 320
+@pytest.mark.parametrize("fault", faults("raise", "crash", "away", "hang"))
+async def test_a_passing_fault_leaves_no_trace(bench, fault):
+    await bench.load("first second waits", limit(fault))
+    for i, name in enumerate(["first", "second", "waits"]):
+        assert await bench.score(i, f"5 {name} {fault} 1") == [3 * i, 15]
+    assert not bench.events.events
 
 
-@pytest.mark.parametrize("error", OUTAGES)
-def test_a_lone_first_call_waits_too(job, error):
-    job.away(error, 60)
-    assert job.batch([[1]]) == [[1]]
+async def test_a_retry_repeats_the_list_for_the_failed_response_alone(bench):
+    await bench.load("one other")
+    assert await bench.score("1 second away 1", "2 first away 1", 3) == [2, 4, 6]
+    assert calls() == ["first", "second", "first", *["first", "second"] * 3]
 
 
-def test_waiting_calls_take_turns(job):
-    job.away(REFUSED, 60)
-    job.batch([[1] * 64])
-    assert job.calls.total() < 2 * 64 + 25
+async def test_a_failure_that_repeats_gets_a_fresh_worker(bench):
+    await bench.load("one", "--environment.error_reward=-1")
+    assert await bench.score("1 first spoil 1", 2, 3) == [1, 2, 3]
 
 
-@each_form
-def test_a_rate_limit_is_waited_for_as_long_as_some_calls_get_through(job, form):
-    used = Counter()
-
-    def one_in_30_s():
-        used[job.now_s // 30] += 1
-        return HTTP_429 if used[job.now_s // 30] > 1 else None
-
-    job.service = one_in_30_s
-    assert job.batch(GOOD, form) == GOOD and job.took_s > 300
+async def test_a_response_that_spoils_its_worker_gets_no_other_one_penalized(bench):
+    await bench.load("one", "--environment.error_reward=-1")
+    texts = 1, "2 first spoil inf", "3 first raise 1", "4 first spoil inf", 5
+    assert await bench.score(*texts) == [1, ("one", -1), 3, ("one", -1), 5]
 
 
-@each_form
-@pytest.mark.parametrize("error", [HTTP_500, OPAQUE])
-def test_a_service_that_fails_at_random_gets_no_answer_blamed(job, form, error):
-    draw = random.Random(0).random
-    job.service = lambda: error if draw() < 0.1 else None
-    found = [reward for _ in range(30) for group in job.batch(GOOD, form) for reward in group]
-    assert "response" not in found and found.count("service") <= 2 and not job.faults
+async def test_a_response_that_spoils_its_worker_is_given_up_also_after_a_restart(bench):
+    for text, expected in ((1, 1), ("2 first spoil inf", ("one", None))):
+        await bench.load("one")
+        bench.rewards.sets[0].control.keep_in(Path("control.json"), "code")
+        assert await bench.score(text) == [expected]
 
 
-@each_form
-@pytest.mark.parametrize("error", [MALFORMED, WRONG])
-@pytest.mark.parametrize("share", [0.05, 0.5, 0.9])
-def test_errors_of_the_rewards_own_are_scored_even_if_they_come_last(job, form, error, share):
-    draw = random.Random(0).random
-    job.batch(GOOD, form)
-    for _ in range(30):
-        groups = [[error if draw() < share else 1 for _ in range(4)] for _ in range(4)]
-        groups.sort(key=lambda group: group.count(error))
-        assert job.batch(groups, form) == scored(groups) and job.took_s < 7
-    assert not job.warnings
+@pytest.mark.parametrize(("failures", "result"), [(1, 2), (2, 2), ("inf", ("one", -1))])
+async def test_time_in_the_queue_gives_up_no_sample(bench, monkeypatch, failures, result):
+    monkeypatch.setattr(retries, "RARE_S", 1e-6)
+    await bench.load("one", "--environment.error_reward=-1")
+    assert await bench.score(1, f"2 first raise {failures}") == [1, result]
 
 
-def test_a_local_failure_is_never_waited_for(job):
-    job.batch(GOOD * 9)
-    assert job.batch([[MALFORMED] * 4] * 4) == [["response"] * 4] * 4 and job.took_s < 4
+@pytest.mark.parametrize("fault", faults(*ERRORS))
+async def test_a_lasting_fault_leaves_its_response_unscored(bench, fault):
+    await bench.load("one other", limit(fault))
+    assert await bench.score(1, f"2 second {fault} inf", 3) == [2, ("other", None), 6]
+    (error,) = bench.unscored()
+    assert error.startswith(ERRORS[fault])
 
 
+async def test_a_failure_at_weight_0_leaves_no_partial_sum(bench):
+    await bench.load("one other", "--rl.reward_weights=1,0")
+    assert await bench.score(1, "2 second raise inf") == [1, ("other", None)]
+
+
+@pytest.mark.parametrize("name", ["one", "first"])
+@pytest.mark.parametrize(("fault", "flags"), [("raise", ()), ("away", ("error_reward=-1",))])
+async def test_an_outage_only_costs_time(bench, name, fault, flags):
+    await bench.load(name, *(f"--environment.{flag}" for flag in flags))
+    assert await bench.score(1, 2) == [1, 2]
+    Path("outage").write_text(fault)
+    scoring = asyncio.gather(bench.score(3, 4), bench.score(5, 6))
+    await until(lambda: len(calls()) > 25 or scoring.done(), 60)
+    Path("outage").unlink()
+    assert await scoring == [[3, 4], [5, 6]] and not bench.unscored()
+
+
+async def test_a_reward_that_keeps_failing_ends_the_job(bench):
+    await bench.load("one", "--environment.outage_timeout_s=0.5")
+    assert await bench.score(1) == [1]
+    Path("outage").write_text("raise")
+    with pytest.raises(CallsKeepFailing, match=r"(?s)chain.py:one.*error_reward.*in meet"):
+        await bench.score(2)
+
+
+async def test_a_group_that_hangs_starts_the_limits_before_its_responses_are_tried(bench):
+    await bench.load("first", "--rl.reward_timeout_s=0.1")
+    Path("outage").write_text("hang")
+    scoring = asyncio.create_task(bench.score(1, 2, 3))
+    await until(lambda: bench.waits.samples, 30)
+    scoring.cancel()
+    assert len(calls()) <= 1
+
+
+@pytest.mark.parametrize("penalty", [-2.5, "lowest"])
+async def test_the_error_reward_is_for_failures_that_repeat_and_are_not_the_networks(
+    bench, penalty
+):
+    await bench.load("one", f"--environment.error_reward={penalty}")
+    texts = [f"0 first {fault} inf" for fault in ("raise", "exit", "crash", "away", "refused")]
+    found = await bench.score(1, "2 first raise 1", "3 first crash 1", *texts)
+    assert found == [1, 2, 3, *[("one", penalty)] * 3, *[("one", None)] * 2]
+
+
+@pytest.mark.extended
+@pytest.mark.alone
 @pytest.mark.parametrize(
-    ("error", "tries"), [(MALFORMED, 3), (LOOPS, 3), (Score(None, {}, "ended", "response"), 1)]
-)
-def test_only_the_failed_call_is_repeated(job, error, tries):
-    assert job.batch([[1, error, 0]]) == [[1, "response", 0]]
-    assert list(job.calls.values()) == [1, tries, 1]
-
-
-def test_a_usual_hang_is_not_repeated(job):
-    for _ in range(2):
-        assert job.batch([[1, LOOPS, 0]]) == [[1, "response", 0]]
-    assert job.calls[1, 1] == 1
-
-
-@each_form
-@pytest.mark.parametrize("error", [HTTP_404, HTTP_500, LATE, REFUSED])
-def test_errors_of_a_healthy_service_cost_seconds_and_are_unscored(job, form, error):
-    for groups in ([[1, error, 0, error]] * 4, [*GOOD, [1, error], [error] * 4]):
-        assert job.batch(groups, form) == scored(groups, "service") and job.took_s < 10
-    assert not job.warnings and not job.faults
-
-
-@pytest.mark.parametrize(
-    ("error", "cause"), [(HTTP_500, "service"), (UNSEEN, "service"), (WRONG, "response")]
-)
-def test_a_last_failure_without_a_control_costs_seconds_too(job, error, cause):
-    job.has_cache, groups = True, [*GOOD, [1, error]]
-    assert job.batch(groups) == scored(groups, cause) and job.took_s < 20 and not job.faults
-
-
-@pytest.mark.parametrize("error", [HTTP_500, OPAQUE])
-def test_a_cache_hides_no_outage(job, error):
-    job.has_cache = True
-    job.batch(GOOD)
-    job.away(error, 320)
-    assert job.batch(GOOD) == GOOD
-
-
-@each_form
-@pytest.mark.parametrize("error", OUTAGES)
-def test_a_service_that_stays_away_ends_the_job(job, form, error):
-    groups = [[1, 1, 1, SKIPS]] * 4
-    job.batch(groups, form)
-    job.away(error, 9999)
-    with pytest.raises(outages.ServiceDown, match="f was unavailable for 400 s.*catch it"):
-        job.batch(groups, form)
-    assert 400 < job.now_s < 480
-
-
-def test_an_error_that_meets_every_call_from_the_start_is_waited_for_once(job):
-    groups = [[WRONG, SKIPS]] * 4
-    for wait_s in (90, 0, 0):
-        assert job.batch(groups) == scored(groups, "service") and wait_s < job.took_s < wait_s + 5
-    assert job.batch([*groups, [1]]) == [*scored(groups), [1]]
-
-
-@each_form
-def test_a_gateway_that_answers_old_requests_from_its_cache_hides_no_outage(job, form):
-    job.batch(GOOD, form)
-    first = next(job.prompts)
-
-    async def group(prompt):
-        async def score(positions):
-            await asyncio.sleep(0.01)
-            return [HTTP_500 if job.now_s < 200 else Score(1, contact=ANSWERED)] * len(positions)
-
-        return await getattr(GroupScoring(score, job.outages, "f", prompt, 3, job.now_s), form)(4)
-
-    async def batch():
-        return await asyncio.gather(*map(group, range(first, first + 4)))
-
-    found = job.loop.run_until_complete(batch())
-    assert [each.value for group in found for each in group] == [1] * 16 and job.faults
-
-
-def test_sandboxes_with_their_own_addresses_count_as_one_service(job):
-    ports = itertools.count()
-
-    async def score(positions):
-        await asyncio.sleep(0.01)
-        results = (WRONG if i % 2 else Score(1) for i in positions)
-        return [replace(r, contact=Contact((f"box:{next(ports)}",), 200)) for r in results]
-
-    async def batch():
-        groups = (GroupScoring(score, job.outages, "f", n, 3, job.now_s) for n in range(4))
-        return await asyncio.gather(*(group.each(4) for group in groups))
-
-    found = job.loop.run_until_complete(batch())
-    assert [each.cause for group in found for each in group] == ["", "response"] * 8
-    assert job.now_s < 10
-
-
-def test_a_call_that_queues_behind_hanging_requests_waits_with_them(job):
-    assert job.batch([[1, LOOPS]]) == [[1, "response"]]
-    job.service = lambda: next(errors) if job.now_s < 300 else None
-    errors = itertools.cycle([LOOPS, LOOPS, HUNG, HUNG])
-    assert job.batch(GOOD) == GOOD
-
-
-def test_a_loop_beside_one_slow_request_is_still_the_models(job):
-    job.batch(GOOD)
-    job.away(HUNG, 1)
-    assert job.batch([[LOOPS, 1, LOOPS]]) == [["response", 1, "response"]]
-
-
-def test_calls_that_are_still_to_come_are_awaited_without_a_fault(job):
-    groups = [[WRONG], *[[SKIPS]] * 40, [1], [1]]
-    assert job.batch(groups) == scored(groups) and not job.faults and not job.warnings
-
-
-def scoring(job, score):
-    return GroupScoring(score, job.outages, "f", 0, 3, job.now_s)
-
-
-def test_a_function_that_compares_responses_gets_the_working_ones_together(job):
-    async def score(positions):
-        return [MALFORMED if 1 in positions else Score(len(positions))] * len(positions)
-
-    found = job.loop.run_until_complete(scoring(job, score).together(4))
-    assert [each.value for each in found] == [3, None, 3, 3]
-
-
-@pytest.mark.parametrize(
-    ("error", "reward"),
+    ("keys", "raised", "late"),
     [
-        *((error, None) for error in (HTTP_500, WRONG, UNSEEN)),
-        *((error, 1) for error in (HTTP_429, replace(UNSEEN, error="raised RateLimitError: "))),
+        ("timeout_reward=-3", None, -3),
+        ("timeout_reward=lowest error_reward=-1", -1, "lowest"),
+        ("error_reward=-1", -1, -1),
     ],
 )
-def test_only_a_rate_limit_leaves_the_scores_of_single_responses(job, error, reward):
-    async def score(positions):
-        return [Score(1, contact=ANSWERED) if len(positions) == 1 else error] * len(positions)
-
-    found = job.loop.run_until_complete(scoring(job, score).together(4))
-    assert [(each.value, each.cause == "response") for each in found] == [(reward, False)] * 4
-    assert any("got alone" in text for text in job.warnings) == bool(reward)
+async def test_the_timeout_reward_is_for_timeouts_alone(bench, keys, raised, late):
+    await bench.load("one", limit("hang"), *(f"--environment.{key}" for key in keys.split()))
+    found = await bench.score(1, "0 first raise inf", "0 first hang inf")
+    assert found == [1, ("one", raised), ("one", late)]
 
 
-@pytest.mark.parametrize("refusal", [MALFORMED, WRONG])
-def test_a_function_that_refuses_a_group_of_one_waits_as_a_group(job, refusal):
-    async def score(positions):
-        result = refusal if len(positions) == 1 else Score(1, contact=ANSWERED)
-        if result.contact.used:
-            result = job.service() or result
-        return [result] * len(positions)
+@pytest.mark.parametrize("penalty", [None, -1])
+@pytest.mark.parametrize("fault", faults("raise", "crash", "refused", "hang"))
+async def test_one_bad_response_costs_its_group_nothing_else(bench, fault, penalty):
+    """`size` compares responses, so it refuses a group of one, and tells how many it has got."""
+    flags = [f"--environment.error_reward={penalty}"] if penalty else []
+    await bench.load("size first waits", limit(fault), *flags)
+    assert await bench.score(0, 0) == [200, 200]
+    failed = "waits", None if fault == "refused" else penalty
+    assert await bench.score(1, f"2 waits {fault} inf", 3) == [202, failed, 206]
+    assert len(bench.unscored()) == (failed[1] is None)
 
-    job.away(HTTP_500, 200)
-    found = job.loop.run_until_complete(scoring(job, score).together(4))
-    assert [each.value for each in found] == [1] * 4
+
+async def test_a_groups_responses_get_the_rewards_of_their_own_failures(bench):
+    await bench.load("first", "--environment.error_reward=-1")
+    assert await bench.score(0) == [0]
+    found = await bench.score("0 first raise inf", "0 first away inf", 7, "0 first exit inf")
+    assert found == [("first", -1), ("first", None), 7, ("first", -1)]
+
+
+@pytest.fixture(params=["in process", "in a worker"])
+async def keep(request, bench, tmp_path):
+    await bench.load("one", "--environment.error_reward=-1", "--environment.outage_timeout_s=5")
+    async with contextlib.AsyncExitStack() as stack:
+        if request.param == "in process":
+            exec(SOURCE.replace("async def keep", "def keep"), names := {})
+            group_filter = InProcessFilter("chain.py:keep", names["keep"])
+        else:
+            model = replace(context(), model_path=make_tiny_model(tmp_path / "model", 0))
+            group_filter = WorkerFilter("chain.py:keep", model, 30)
+            stack.push_async_callback(group_filter.workers.close)
+        yield lambda text, *rewards: group_filter.reason_to_drop(
+            Prompt(text), rewards, bench.retries()
+        )
+
+
+async def test_a_filter_is_tried_again_and_given_up_but_gives_no_error_reward(bench, keep):
+    assert await keep("0 keep raise 2", 0, 0) == "low"
+    assert await keep("0 keep exit 1", 0, 1) is None
+    with pytest.raises(FilterFailed, match="filter: raised ZeroDivisionError"):
+        await keep("0 keep raise inf", 0, 1)
+    assert len(bench.unscored()) == 2
+
+
+def test_an_async_filter_needs_a_worker():
+    with pytest.raises(ConfigError, match="isolate_rewards"):
+        InProcessFilter("chain.py:keep", asyncio.sleep)

@@ -1,4 +1,4 @@
-"""Rewards ask a judge, from real workers and in process, over a scripted serving role."""
+"""Rewards ask a judge, from real workers, over a scripted serving role."""
 
 import asyncio
 import contextlib
@@ -10,6 +10,7 @@ import pytest
 from episode_hosts import GAME, EpisodeJob
 from rollout_parts import EventList, Host, ScriptedServing
 from support.tool_models import reply_ids, save_tool_model
+from waiting import until
 
 from torchtitan_rl_ft.commands.preview import render
 from torchtitan_rl_ft.config.errors import ConfigError
@@ -114,24 +115,20 @@ class JudgedJob:
 def job(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(sys, "path", list(sys.path))
-    yield JudgedJob(tmp_path)
-    sys.modules.pop("graded", None)
+    return JudgedJob(tmp_path)
 
 
 async def test_an_outage_longer_than_every_limit_only_delays_each_kind_of_reward(job):
     names = ("verl", "trl", "slime", "impatient", "threaded")
-    for name in names:  # so that none waits for its turn
-        (job.folder / f"only_{name}.py").write_text(HEAD + FORMS)
-    specs = [f"only_{name}.py:{name}" for name in names]
-    specs += [f"graded:{name}" for name in ("impatient", "threaded", "plain")]
-    limits = "--rl.reward_timeout_s=2", "--rollout.request_timeout_s=3", "--rl.reward_workers=1"
+    specs = [f"graded.py:{name}" for name in names] + ["graded:plain"]
+    limits = "--rl.reward_timeout_s=2", "--rl.isolate_rewards", "--rl.reward_concurrency=2"
     scoring = asyncio.create_task(
         job.score(job.resolved(FORMS, ",".join(specs), *limits), "#", "###")
     )
-    await job.serving.stay_away(14, 7, scoring)  # two plain functions ask one by one
+    await job.serving.stay_away(10, 5, scoring)  # two plain functions ask one by one
     found = {name: [s.value for s in each] for name, each in (await scoring).scores.items()}
-    assert list(found.values()) == [[1, 3]] * 8, found
-    assert len(job.serving.requests) == 16 and not job.warnings
+    assert list(found.values()) == [[1, 3]] * 6, found
+    assert len(job.serving.requests) == 12 and not job.warnings
 
 
 @pytest.mark.parametrize("names", ["verl trl slime", "slime impatient threaded"])
@@ -162,7 +159,9 @@ async def test_rewards_beside_an_environment_wait_too(job):
 
 
 async def test_rewards_that_occupy_all_of_asyncios_threads_get_their_replies(job):
-    judged = await job.score(job.resolved(FORMS, "graded:threaded"), *"#" * 40)
+    judged = await job.score(
+        job.resolved(FORMS, "graded:threaded", "--rl.reward_concurrency=40"), *"#" * 40
+    )
     assert judged.rewards == [1] * 40
 
 
@@ -177,7 +176,6 @@ async def test_a_response_cannot_leave_its_message(job):
     assert all(r.sampling["temperature"] == 0 for r in job.serving.requests.values())
 
 
-@pytest.mark.parametrize("spec", ["graded.py:f", "graded:f"])
 @pytest.mark.parametrize(
     ("source", "message"),
     [
@@ -190,9 +188,9 @@ async def test_a_response_cannot_leave_its_message(job):
     ],
     ids=["group", "blocking", "argument"],
 )
-async def test_a_mistake_stops_the_job_although_the_reward_catches_it(job, spec, source, message):
+async def test_a_mistake_stops_the_job_although_the_reward_catches_it(job, source, message):
     with pytest.raises(ConfigError, match=message):
-        await job.score(job.resolved(source, spec), "a")
+        await job.score(job.resolved(source), "a")
 
 
 async def test_a_bad_question_fails_only_its_response_and_is_named_once(job):
@@ -207,8 +205,7 @@ async def test_a_bad_question_fails_only_its_response_and_is_named_once(job):
 async def test_a_reward_that_asks_without_end_is_late(job, monkeypatch):
     monkeypatch.setattr(questions, "MAX_QUESTIONS", 5)
     source = "def f(p, r):\n    for i in range(10**9): grade(str(i))"
-    limits = "--rl.reward_timeout_s=1", "--rl.max_prompt_failures=1"
-    judged = await job.score(job.resolved(source, "graded.py:f", *limits), "a")
+    judged = await job.score(job.resolved(source, "graded.py:f", "--rl.reward_timeout_s=1"), "a")
     assert "timed out" in judged.scores["f"][0].error and len(job.serving.requests) <= 5
 
 
@@ -258,16 +255,22 @@ async def test_a_reward_that_never_waits_for_its_reply_stops_the_job(job):
     generate = job.serving.generate
 
     async def slow(request, on_chunks):
-        sys.modules["graded"].asking.cancel()
+        (asked := job.folder / "asked").touch()
+        await until(lambda: not asked.exists())
         await asyncio.sleep(0.1)
         return await generate(request, on_chunks)
 
     job.serving.generate = slow
     source = """
+import os
 numbers = iter(range(99))
 async def f(p, r):
-    global asking
-    return await (asking := asyncio.create_task(grade_async(str(next(numbers)))))"""
+    asking = asyncio.create_task(grade_async(str(next(numbers))))
+    while not os.path.exists("asked"):
+        await asyncio.sleep(0.01)
+    asking.cancel()
+    os.remove("asked")
+    return await asking"""
     with pytest.raises(ConfigError, match="remove its timeout"):
         await job.score(job.resolved(source, "graded:f"), "a")
 

@@ -1,4 +1,4 @@
-"""Calls of an `async` reward share their workers, and one's failure spares the others."""
+"""With a concurrency, calls of an `async` reward share workers, and a failure spares others."""
 
 import asyncio
 import contextlib
@@ -8,12 +8,8 @@ import pytest
 from rollout_parts import context
 
 from torchtitan_rl_ft.plugins.protocols import Prompt, Response
-from torchtitan_rl_ft.rewards.functions import (
-    InProcessReward,
-    PluginWorkers,
-    WorkerReward,
-    WorkerSettings,
-)
+from torchtitan_rl_ft.rewards.functions import RewardWorkers, WorkerSettings
+from torchtitan_rl_ft.rewards.scoring import RewardSet
 
 pytestmark = pytest.mark.extended
 
@@ -40,22 +36,21 @@ async def load(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     async with contextlib.AsyncExitStack() as stack:
 
-        async def load(source, timeout_s=60, workers=2, **settings):
+        async def load(source, timeout_s=60, workers=2, concurrency=256):
             (tmp_path / "mine.py").write_text(HEAD + source)
-            settings = WorkerSettings(timeout_s, workers, **settings)
-            reward = WorkerReward(
-                "mine.py:f", PluginWorkers("rl.reward", ["mine.py:f"], context(), settings)
-            )
+            settings = WorkerSettings(timeout_s, workers, concurrency)
+            reward = RewardWorkers(["mine.py:f"], context(), settings)
             stack.push_async_callback(reward.close)
             await reward.start()
-            return reward
+            return RewardSet(reward)
 
         yield load
 
 
 async def score(reward, texts):
-    scores = await reward.scores(Prompt("1>"), [Response(str(t), [6], "stop") for t in texts])
-    return [each.error or each.value for each in scores]
+    responses = {i: Response(str(text), [6], "stop") for i, text in enumerate(texts)}
+    found = await reward.scores(Prompt("1>"), responses, None)
+    return [each["mine.py:f"].error or each["mine.py:f"].value for each in found.values()]
 
 
 async def test_256_calls_of_each_reward_wait_together(load):
@@ -91,13 +86,8 @@ async def f(prompt, response):
 """
 
 
-@pytest.mark.parametrize("in_process", [False, True])
-async def test_no_more_calls_than_the_limit(load, in_process):
-    if in_process:
-        exec(HEAD + COUNTING, names := {})
-        reward = InProcessReward(names["f"], 60, concurrency=5)
-    else:
-        reward = await load(COUNTING, workers=1, concurrency=5)
+async def test_no_more_calls_than_the_limit(load):
+    reward = await load(COUNTING, workers=1, concurrency=5)
     found = await asyncio.gather(*(score(reward, range(n)) for n in (7, 3, 3, 3)))
     assert max(map(max, found)) == 5
 
@@ -151,12 +141,15 @@ async def f(prompt, response):
     assert await score(await load(source, 10, workers=1), ["quick", "slow"]) == [1, 0]
 
 
-async def test_a_late_call_logs_where_it_waits_and_loses_its_subprocess(load, tmp_path, capfd):
+@pytest.mark.parametrize("concurrency", [0, 256])
+async def test_a_late_call_logs_where_it_waits_and_loses_its_subprocess(
+    load, tmp_path, capfd, concurrency
+):
     source = """
 async def f(prompt, response):
     Path("pid").write_text(str(subprocess.Popen(["sleep", "600"]).pid))
     await asyncio.sleep(600)"""
-    assert "timed out" in (await score(await load(source, 2), "a"))[0]
+    assert "timed out" in (await score(await load(source, 1, 1, concurrency), "a"))[0]
     assert "await asyncio.sleep(600)" in capfd.readouterr().err
     with contextlib.suppress(psutil.NoSuchProcess):
         assert psutil.Process(int((tmp_path / "pid").read_text())).status() == "zombie"

@@ -9,7 +9,6 @@ import re
 import subprocess
 import sys
 
-import psutil
 import pytest
 from rollout_parts import context
 
@@ -37,14 +36,12 @@ async def load(tmp_path, monkeypatch):
             (tmp_path / "mine.py").write_text(source)
             job = resolve(["--rl.reward", spec, *keys])
             rewards = await open_rewards(
-                job, model, load.warnings.append, step=lambda: 9, epochs_per_step=0.25
+                job, model, pytest.fail, step=lambda: 9, epochs_per_step=0.25
             )
             stack.push_async_callback(rewards.close)
             return rewards
 
-        load.warnings = []
         yield load
-    sys.modules.pop("mine", None)
 
 
 def responses(*texts):
@@ -54,6 +51,11 @@ def responses(*texts):
 async def values(rewards, *texts, prompt=PROMPT):
     judged = await rewards.judge(prompt, responses(*texts))
     return [None if math.isnan(r) else r for r in judged.rewards]
+
+
+async def errors(rewards, *texts):
+    (scores,) = (await rewards.judge(PROMPT, responses(*texts))).scores.values()
+    return [score.error for score in scores]
 
 
 FORMS = {
@@ -91,7 +93,7 @@ def f(prompt, response):
 
 @pytest.mark.parametrize("source", FORMS.values(), ids=FORMS)
 async def test_each_form_gets_its_arguments(load, source):
-    assert await values(await load(source), "3", "4") == [1, 0], load.warnings
+    assert await values(await load(source), "3", "4") == [1, 0]
 
 
 async def test_trl_gets_a_row_for_each_response_and_the_same_for_each_function(load):
@@ -123,21 +125,20 @@ async def test_trl_gets_messages_for_a_chat_prompt(load):
 )
 async def test_trl_gets_messages_for_a_text_prompt_if_it_reads_messages(load, source):
     rewards = await load(source)
-    assert await values(rewards, "3", "4") == [1, 0], load.warnings
-    assert await values(rewards, "", "3") == [0, 1], load.warnings
+    assert await values(rewards, "3", "4") == [1, 0]
+    assert await values(rewards, "", "3") == [0, 1]
 
 
 async def test_a_trl_function_for_text_that_fails_gets_no_messages(load):
     rewards = await load("def f(completions): return [c[0] == '3' for c in completions]")
-    assert await values(rewards, "3", "") == [None, None]
-    assert "IndexError" in load.warnings[0]
+    assert ["IndexError" in error for error in await errors(rewards, "3", "")] == [True, True]
 
 
 @pytest.mark.parametrize(
     ("spec", "parameters", "result"),
     [
-        ("mine.py:f", "prompt: str, reply: str", "prompt + reply == '1+2>3'"),
-        ("mine:f", "a: 'str', b: str | None", "a + b == '1+2>3'"),
+        ("mine.py:f", "prompt: str, response: str", "prompt + response == '1+2>3'"),
+        ("mine:f?convention=native", "a: 'str', b: str | None", "a + b == '1+2>3'"),
         ("mine:f", "prompt, completion", "'+' in prompt and completion.strip() == '3'"),
         ("mine:f", "prompt, response", "response == prompt.answer and prompt != prompt.text"),
         ("mine:f", "p: str, r: str", "asdict(replace(deepcopy(r)))['text'] == p.answer"),
@@ -146,7 +147,7 @@ async def test_a_trl_function_for_text_that_fails_gets_no_messages(load):
 async def test_a_native_function_may_take_its_arguments_for_text(load, spec, parameters, result):
     imports = "from copy import deepcopy\nfrom dataclasses import asdict, replace\n"
     rewards = await load(f"{imports}def f({parameters}): return {result}", spec=spec)
-    assert await values(rewards, "3", "4") == [1, 0], load.warnings
+    assert await values(rewards, "3", "4") == [1, 0]
 
 
 def test_numbers_whose_names_collide_are_all_logged():
@@ -162,7 +163,7 @@ def test_numbers_whose_names_collide_are_all_logged():
     [
         ("re.match('(a+)+$', 'a' * 99 + '!')", "timed out after 2 s (rl.reward_timeout_s)"),
         ("os._exit(41)", "exit code 41"),
-        ("sys.exit(5)", "exit code 5"),
+        ("sys.exit(5)", "raised SystemExit: 5"),
         ("os.kill(os.getpid(), 9)", "killed by SIGKILL"),
         ("1 / 0", "ZeroDivisionError: division by zero (mine.py:3)"),
         ("input()", "EOFError"),
@@ -175,18 +176,21 @@ async def test_a_failed_call_leaves_only_its_response_unjudged(load, failure, me
         f"import os, re, sys\ndef f(solution_str):\n    return {failure} if solution_str else 1",
         *("--rl.reward_timeout_s", "2", "--rl.reward_workers", "1"),
     )
-    assert await values(rewards, "", "bad", "") == [1, None, 1]
-    (warning,) = load.warnings
-    assert "mine.py:f failed on prompt '1+2' (sums.csv, line 7)" in warning
-    assert message in warning
+    judged = await rewards.judge(PROMPT, responses("", "bad", ""))
+    before, failed, after = judged.scores["f"]
+    assert before == after == Score(1) and message in failed.error
+    assert math.isnan(judged.rewards[1])
 
 
-async def test_repeated_failures_are_warned_of_less_often(load):
+async def test_a_list_of_another_length_is_a_failure(load):
     rewards = await load("def f(completions): return [1]")
-    for _ in range(20):
-        assert await values(rewards, "a", "b") == [None, None]
-    assert len(load.warnings) == 6
-    assert "expected a list of 2" in load.warnings[-1] and "16 prompts" in load.warnings[-1]
+    assert ["expected a list of 2" in e for e in await errors(rewards, "a", "b")] == [True, True]
+
+
+@pytest.mark.parametrize("value", ["float('inf')", "float('nan')", "None"])
+async def test_no_verdict_is_no_failure(load, value):
+    rewards = await load(f"def f(solution_str): return {value}")
+    assert await values(rewards, "") == await errors(rewards, "") == [None]
 
 
 async def test_several_rewards_are_weighted_and_logged(load):
@@ -209,24 +213,10 @@ def f(solution_str, scale):
     }
 
 
-async def test_calls_run_in_parallel_and_workers_end(load):
-    rewards = await load("""
-import os, time
-def f(solution_str):
-    open(solution_str, "w").close()
-    while not (os.path.exists("a") and os.path.exists("b")):
-        time.sleep(0.01)
-    return os.getpid()""")
-    pids = {int(pid) for pid in await values(rewards, "a", "b")}
-    await rewards.close()
-    assert len(pids) == 2 and not any(map(psutil.pid_exists, pids))
-
-
-@pytest.mark.parametrize(("parameters", "in_process"), [("a, b", True), ("solution_str", False)])
-async def test_a_module_in_the_working_folder(load, parameters, in_process):
+@pytest.mark.parametrize("parameters", ["prompt, response", "solution_str"])
+async def test_a_module_in_the_working_folder_runs_in_a_worker(load, parameters):
     rewards = await load(f"import os\ndef f({parameters}): return os.getpid()", spec="mine:f")
-    (pid,) = await values(rewards, "")
-    assert pid and (pid == os.getpid()) == in_process
+    assert await values(rewards, "") not in ([os.getpid()], [None]) and "mine" not in sys.modules
 
 
 async def test_a_file_imports_its_neighbour_and_may_have_a_taken_name(load, tmp_path):
@@ -246,18 +236,19 @@ async def test_a_file_hides_no_library_and_a_neighbour_that_does_is_named(load, 
         "    import colorsys, wave\n"
         "    return colorsys.rgb_to_hsv(wave.N, 0, 0)[2]"
     )
-    assert await values(await load("", spec="colorsys.py:f"), "") == [7], load.warnings
+    assert await values(await load("", spec="colorsys.py:f"), "") == [7]
     (warning,) = capfd.readouterr().err.splitlines()
     assert "wave.py hides the library wave" in warning
 
 
-async def test_a_class_in_a_file_is_constructed_and_closed(load, tmp_path):
+@pytest.mark.parametrize("place", ["mine.py", "mine"])
+async def test_a_class_is_constructed_and_closed(load, tmp_path, place):
     source = """
 class F:
     def __init__(self, context): self.n = context.tokenizer.token_to_id(context.options["t"])
     def __call__(self, prompt, response): return self.n
     async def close(self): open("closed", "w").close()"""
-    rewards = await load(source, spec="mine.py:F?t=0")
+    rewards = await load(source, spec=f"{place}:F?t=0")
     assert await values(rewards, "") == [3]
     await rewards.close()
     assert (tmp_path / "closed").exists()
@@ -276,6 +267,20 @@ class F:
 async def test_a_reward_that_cannot_be_loaded_is_one_error(load, source, message):
     with pytest.raises(ConfigError, match=f"mine.py:f.*{message}"):
         await load(source)
+
+
+@pytest.mark.parametrize(
+    ("spec", "message"),
+    [
+        ("no_such_module:X", "importing no_such_module: ModuleNotFoundError"),
+        ("mine:Nothing", "has no 'Nothing'"),
+        ("mine:DIGITS", "neither a function nor a class"),
+        ("just_a_name", "must be written module:name"),
+    ],
+)
+async def test_a_name_that_cannot_be_loaded_says_why(load, spec, message):
+    with pytest.raises(ConfigError, match=f"rl.reward.*{message}"):
+        await load("DIGITS = 2", spec=spec)
 
 
 async def test_workers_that_hang_together_log_whole_stacks(load, capfd):

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 from torchtitan_rl_ft.plugins.protocols import PluginContext, Prompt, Response
-from torchtitan_rl_ft.rewards.functions import PluginWorkers, WorkerReward, WorkerSettings
+from torchtitan_rl_ft.rewards.functions import Failed, RewardWorkers, WorkerSettings
 
 LIMIT_S = 1.0
 REWARD = f"""
@@ -29,18 +29,16 @@ async def judge(folder, text, blocked_s=0.0):
     tokenizer = SimpleNamespace(encode=lambda *_, **__: SimpleNamespace(ids=[1]))
     context = PluginContext(0, tokenizer, folder)
     spec = f"{folder}/reward.py:reward"
-    reward = WorkerReward(
-        spec, PluginWorkers("rl.reward", [spec], context, WorkerSettings(LIMIT_S))
-    )
+    reward = RewardWorkers([spec], context, WorkerSettings(LIMIT_S))
     await reward.start()
     try:
         response = Response(text=text, token_ids=[1], finish_reason="stop")
-        call = asyncio.create_task(reward.scores(Prompt(index=0, text="q", answer="a"), [response]))
-        while reward.workers.pool._idle:  # until the call has begun
+        call = asyncio.create_task(reward.call(Prompt("q", "a"), [response], [0]))
+        while reward._pool._idle:  # until the call has begun
             await asyncio.sleep(0)
         time.sleep(blocked_s)  # noqa: ASYNC251
-        (score,) = await call
-        return score.error or score.value
+        result = await call
+        return result.failure.error if isinstance(result, Failed) else result[spec][0].value
     finally:
         await reward.close()
 

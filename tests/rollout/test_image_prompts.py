@@ -5,10 +5,8 @@ import json
 import os
 import shutil
 from dataclasses import replace
-from pathlib import Path
 from unittest import mock
 
-import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
@@ -35,7 +33,6 @@ from torchtitan_rl_ft.plugins.protocols import Prompt
 from torchtitan_rl_ft.preflight.inputs import check_data, check_inputs, opened, preview
 from torchtitan_rl_ft.preflight.rows import model_and_data, settling
 from torchtitan_rl_ft.preflight.start import Command, Start
-from torchtitan_rl_ft.rewards import worker
 from torchtitan_rl_ft.rewards.images import RewardImages
 from torchtitan_rl_ft.rewards.weighted import open_rewards
 from torchtitan_rl_ft.rollout.dump_writer import DumpSettings
@@ -189,13 +186,14 @@ def rewarded(job, *names):
 
 @pytest.mark.parametrize(("name", "reward", "warns"), [("opens", 200, 0), ("as_text", 1, 1)])
 def test_the_text_of_a_path_that_starts_elsewhere_gets_a_warning(
-    job, tmp_path, caplog, name, reward, warns
+    job, tmp_path, name, reward, warns
 ):
     (tmp_path / "in").mkdir()
     (tmp_path / "in/a.jsonl").write_text(json.dumps({"prompt": "?", "images": ["../0.png"]}))
     elsewhere = job("--data.path=in/a.jsonl", f"--rl.reward=rewards.py:{name}")
-    assert preview(elsewhere, ["a"], pytest.fail)["reward"] == reward
-    assert caplog.text.count("os.path.abspath(path)") == warns
+    warnings = []
+    assert preview(elsewhere, ["a"], warnings.append)["reward"] == reward
+    assert ["os.path.abspath(path)" in text for text in warnings] == [True] * warns
 
 
 @pytest.mark.parametrize(
@@ -214,20 +212,6 @@ def test_an_image_has_the_fields_of_its_dict(job, name, row):
     pq.write_table(pa.Table.from_pylist([row | {"prompt": "?"}]), "a.parquet")
     stored = job("--data.path=a.parquet", f"--rl.reward=rewards.py:{name}")
     assert preview(stored, ["a"], pytest.fail)["reward"] == len(png(PICTURES[0]))
-
-
-def test_comparing_arguments_reads_no_image_and_sees_only_real_changes(job, tmp_path, monkeypatch):
-    model = job().get("model.hf_assets_path")
-    monkeypatch.setattr(worker, "_images", RewardImages(tmp_path, Path(model)))  # it has no pack
-    monkeypatch.setattr(worker.loading, "find", lambda *_: lambda completions, **_: [1])
-    columns = {"image": MARK, "x": float("nan"), "box": np.array([1.0, np.nan])}
-    prompt = Prompt(MARK, columns=columns, seen_sizes=[(88, 40)]).to_json()
-    reward, lists = worker.RewardWorker("f.py:f", 0, model, {}), {}
-    call = {"prompt_ids": [], "sample": 0, "step": 0, "lists": lists, "prompt": prompt}
-    reward.start(call | {"responses": [{"text": "a", "token_ids": [], "finish_reason": "stop"}]})
-    assert not reward.arguments_changed()
-    lists[False]["image_grid_thw"][0][1] += 1
-    assert reward.arguments_changed()
 
 
 async def test_a_path_is_also_an_image_even_after_its_file_is_gone(job, tmp_path, monkeypatch):

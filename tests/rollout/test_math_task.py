@@ -2,18 +2,17 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
-import sys
 
-import psutil
 import pytest
 from rollout_parts import TOKENIZER
 
+from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.data.chat_template import ChatTemplate
-from torchtitan_rl_ft.rewards.pool import WorkerDied, WorkerPool, WorkerTimeout
+from torchtitan_rl_ft.models.tiny import make_tiny_model
+from torchtitan_rl_ft.rewards.weighted import open_rewards
 from torchtitan_rl_ft.rollout.protocols import PluginContext, Prompt, Response
-from torchtitan_rl_ft.rollout.tasks.math import MathProblems, MathReward, read_problems
+from torchtitan_rl_ft.rollout.tasks.math import MathProblems, read_problems
 from torchtitan_rl_ft.rollout.tasks.math_worker import score
 
 pytestmark = pytest.mark.timeout(120)  # a worker imports sympy
@@ -30,29 +29,32 @@ def problem_file(tmp_path, n=40):
     return path
 
 
-async def scores(reward: MathReward, *pairs: tuple[str, str]) -> list[float | None]:
-    return list(
-        await asyncio.gather(
-            *(reward(Prompt("", answer), Response(text, [], "stop")) for answer, text in pairs)
-        )
-    )
+async def scores(tmp_path, *pairs: tuple[str, str]) -> list[float]:
+    """As a stored run names the reward, with options that it no longer needs."""
+    spec = "torchtitan_rl_ft.rollout.tasks.math:MathReward?workers=2&timeout_s=15"
+    model = context(make_tiny_model(tmp_path / "model", 0))
+    rewards = await open_rewards(resolve([f"--rl.reward={spec}"]), model, pytest.fail)
+    try:
+        found = [
+            await rewards.judge(Prompt("", answer), [Response(text, [], "stop")])
+            for answer, text in pairs
+        ]
+    finally:
+        await rewards.close()
+    return [judged.rewards[0] for judged in found]
 
 
 async def test_answers_are_compared_by_meaning(tmp_path):
-    reward = MathReward(context(tmp_path, workers="2"))
-    try:
-        found = await scores(
-            reward,
-            ("72", "so 48 + 24 = 72, the answer is \\boxed{72}"),
-            ("\\frac{1}{2}", "thus \\boxed{0.5}"),
-            ("x^2 + 2x + 1", "it is \\boxed{(x+1)^2}"),
-            ("72", "the answer is \\boxed{27}"),
-            ("72", "I do not know"),
-            ("72", ""),
-            ("(1, 2)", "we find \\boxed{(1,2)}"),
-        )
-    finally:
-        await reward.close()
+    found = await scores(
+        tmp_path,
+        ("72", "so 48 + 24 = 72, the answer is \\boxed{72}"),
+        ("\\frac{1}{2}", "thus \\boxed{0.5}"),
+        ("x^2 + 2x + 1", "it is \\boxed{(x+1)^2}"),
+        ("72", "the answer is \\boxed{27}"),
+        ("72", "I do not know"),
+        ("72", ""),
+        ("(1, 2)", "we find \\boxed{(1,2)}"),
+    )
     assert found == [1.0, 1.0, 1.0, 0.0, 0.0, 0.0, 1.0]
 
 
@@ -63,63 +65,8 @@ async def test_only_the_last_box_after_thinking_counts(tmp_path):
         r"try \boxed{3}? no, wait</think> The answer is \boxed{7}": 1,
         r"The format is \boxed{answer}. ... so \boxed{7}": 1,
     }
-    reward = MathReward(context(tmp_path, workers="1"))
-    try:
-        assert await scores(reward, *(("7", text) for text in expected)) == [*expected.values()]
-    finally:
-        await reward.close()
+    assert await scores(tmp_path, *(("7", text) for text in expected)) == [*expected.values()]
     assert {text: score("7", text) for text in expected} == expected
-
-
-async def test_workers_end_with_the_reward(tmp_path):
-    reward = MathReward(context(tmp_path, workers="1"))
-    await scores(reward, ("1", "\\boxed{1}"))
-    (pid,) = [w.id.pid for w in reward._math.workers.pool._idle]
-    await reward.close()
-    assert not psutil.pid_exists(pid)
-
-
-ECHO = """
-import json, sys, time
-print(json.dumps({"ready": True}), flush=True)
-for line in sys.stdin:
-    q = json.loads(line)
-    if q == "die": sys.exit(3)
-    if q == "hang": time.sleep(60)
-    print(json.dumps({"echo": q}), flush=True)
-"""
-
-
-async def test_late_worker_is_killed_and_replaced():
-    pool = WorkerPool([sys.executable, "-c", ECHO], size=1, timeout_s=0.5)
-    try:
-        assert await pool.ask("a") == {"echo": "a"}
-        pid = pool._idle[0].id.pid
-        with pytest.raises(WorkerTimeout, match="0.5 s"):
-            await pool.ask("hang")
-        assert not psutil.pid_exists(pid)
-        assert await pool.ask("b") == {"echo": "b"}
-        with pytest.raises(WorkerDied):
-            await pool.ask("die")
-        assert await pool.ask("c") == {"echo": "c"}
-    finally:
-        await pool.close()
-
-
-async def test_no_more_workers_than_allowed():
-    pool = WorkerPool([sys.executable, "-c", ECHO], size=2, timeout_s=10)
-    try:
-        answers = await asyncio.gather(*(pool.ask(i) for i in range(10)))
-        assert answers == [{"echo": i} for i in range(10)]
-        assert len(pool._idle) == 2
-    finally:
-        await pool.close()
-
-
-async def test_worker_that_does_not_start():
-    pool = WorkerPool([sys.executable, "-c", "raise SystemExit(1)"], size=1, timeout_s=10)
-    with pytest.raises(WorkerDied, match="ended"):
-        await pool.ask("a")
 
 
 def test_source_holds_out_a_part(tmp_path):
@@ -188,8 +135,6 @@ def test_thinking_can_be_turned_off(tmp_path):
 @pytest.mark.timeout(120)
 def test_chat_template_renders_as_transformers_does(tmp_path):
     transformers = pytest.importorskip("transformers")
-    from torchtitan_rl_ft.models.tiny import make_tiny_model
-
     path = make_tiny_model(tmp_path / "m", 0)
     (path / "chat_template.jinja").write_text(CHATML)
     expected = transformers.AutoTokenizer.from_pretrained(path).apply_chat_template(

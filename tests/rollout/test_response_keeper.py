@@ -7,14 +7,14 @@ import shutil
 import numpy as np
 import pytest
 from kept_responses import trained_responses
-from rollout_parts import CODEC, Host, Running, ScriptedServing
+from rollout_parts import CODEC, Host, LocalWorkers, Running, ScriptedServing
 from waiting import until
 
 from torchtitan_rl_ft.config.sections import ObservabilitySection, RLSection, Sections
 from torchtitan_rl_ft.journal.store import PromptGroup
 from torchtitan_rl_ft.reports import responses
 from torchtitan_rl_ft.reports.responses import KeptResponse, kept_steps, read_responses, step_file
-from torchtitan_rl_ft.rewards.functions import InProcessReward
+from torchtitan_rl_ft.rewards.scoring import RewardSet
 from torchtitan_rl_ft.rewards.weighted import Term, WeightedRewards
 from torchtitan_rl_ft.rollout import batch_builder
 from torchtitan_rl_ft.rollout.batch_text import LEFT_OUT, BatchText
@@ -116,10 +116,13 @@ async def test_a_function_that_never_varies_is_named_once(run, monkeypatch, samp
         "sometimes": (lambda prompt, response: 1 if response.text == "00" else None, -1),
         "logged": (lambda prompt, response: 0, 0),
     }
-    terms = [Term(n, n, InProcessReward(f, 10), weight) for n, (f, weight) in functions.items()]
+    terms = [Term(name, name, "native", weight) for name, (_, weight) in functions.items()]
+    sets = [RewardSet(LocalWorkers(f, 10, name)) for name, (f, _) in functions.items()]
     serving, causes = ScriptedServing(), []
     for _ in range(4):
-        host = await train(run, 1, serving, judge=Scorer(WeightedRewards(terms)), samples=samples)
+        host = await train(
+            run, 1, serving, judge=Scorer(WeightedRewards(terms, sets)), samples=samples
+        )
         causes += [e["cause"] for e in host.kinds("warn") if "varied" in e["cause"]]
     named = [cause.partition(" has ")[0] for cause in causes]
     assert named == ["the score of by_prompt, silent"] * (samples > 1)

@@ -1,19 +1,13 @@
-"""The serving client over HTTP, answers checked, judging, seeds."""
+"""The serving client over HTTP, answers checked, seeds."""
 
 from __future__ import annotations
 
 import asyncio
-import math
-import threading
-import time
 
 import aiohttp
 import pytest
 from aiohttp import web
-from rollout_parts import judge_of
 
-from torchtitan_rl_ft.rewards.functions import RewardFailed
-from torchtitan_rl_ft.rollout.protocols import Prompt, Response
 from torchtitan_rl_ft.rollout.serving_client import (
     GenerationFailed,
     ServingClient,
@@ -167,67 +161,3 @@ def test_seeds_differ_by_run_epoch_prompt_and_sample():
     assert len(seeds) == 3 * 3 * 20 * 16
     assert all(0 <= s < 2**31 for s in seeds)
     assert sample_seed(0, 1, 2, 3) == sample_seed(0, 1, 2, 3)
-
-
-# Judging --------------------------------------------------------------------------------------
-
-PROMPT = Prompt("1>", "1")
-RESPONSES = [Response("1", [4], "stop"), Response("2", [5], "stop")]
-
-
-async def rewards_of(judge):
-    return (await judge.rewards.judge(PROMPT, RESPONSES)).rewards
-
-
-async def test_plain_reward_runs_beside_the_event_loop():
-    threads = set()
-
-    def reward(prompt, response):
-        threads.add(threading.get_ident())
-        return response.text == prompt.answer
-
-    assert await rewards_of(judge_of(reward, timeout_s=5.0)) == [1.0, 0.0]
-    assert threading.get_ident() not in threads
-
-
-async def test_async_reward_judges_a_group_at_once():
-    both = asyncio.Barrier(2)
-
-    class Reward:
-        closed = False
-
-        async def __call__(self, prompt, response):
-            await both.wait()
-            return None if response.text == "2" else 1
-
-        async def close(self):
-            self.closed = True
-
-    reward = Reward()
-    judge = judge_of(reward, timeout_s=5.0)
-    first, second = await rewards_of(judge)
-    assert first == 1.0 and math.isnan(second)
-    await judge.rewards.close()
-    assert reward.closed
-
-
-@pytest.mark.parametrize("value", [math.inf, math.nan, None])
-async def test_no_verdict(value):
-    assert all(math.isnan(r) for r in await rewards_of(judge_of(lambda p, r: value, timeout_s=5.0)))
-
-
-async def test_failing_rewards():
-    with pytest.raises(RewardFailed, match="not a number"):
-        await rewards_of(judge_of(lambda p, r: "good", timeout_s=5.0))
-    with pytest.raises(RewardFailed, match="ZeroDivisionError"):
-        await rewards_of(judge_of(lambda p, r: 1 / 0, timeout_s=5.0))
-    judge = judge_of(lambda p, r: time.sleep(1), timeout_s=0.05)
-    with pytest.raises(RewardFailed, match="no reward within 0.05 s"):
-        await rewards_of(judge)
-
-
-async def test_failing_filter():
-    judge = judge_of(lambda p, r: 0, lambda p, rewards: 1 / 0, timeout_s=5.0)
-    with pytest.raises(RewardFailed, match="filter: ZeroDivisionError"):
-        await judge.filter(PROMPT, [0.0])
-    assert await judge_of(lambda p, r: 0, timeout_s=5.0).filter(PROMPT, [0.0]) is None

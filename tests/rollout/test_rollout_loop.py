@@ -201,19 +201,6 @@ async def test_failing_prompt_is_dropped_with_a_reason(tmp_path):
     assert sum(r.request_id.startswith("group-2.") for r in serving.requests) == 2
 
 
-async def test_failing_reward_is_the_prompts_failure(tmp_path):
-    def picky(prompt, response):
-        if prompt.index % 2:
-            raise RuntimeError("no verdict")
-        return 1.0 if response.text == prompt.answer else 0.0
-
-    host = Host(tmp_path, ScriptedServing(), reward=picky, max_failures=1)
-    async with Running(host):
-        host.publish()
-        await host.batch()
-    assert all("reward failed" in d["cause"] for d in host.kinds("drop"))
-
-
 async def test_a_group_whose_task_crashed_is_rolled_out_again(tmp_path):
     serving = ScriptedServing()
     crashes = iter([ZeroDivisionError("once"), KeyError("twice")])

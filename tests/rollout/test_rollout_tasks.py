@@ -11,7 +11,6 @@ from rollout_parts import TOKENIZER, context
 
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.models.tiny import BOS, EOS
-from torchtitan_rl_ft.rewards.weighted import load_reward
 from torchtitan_rl_ft.rollout import plugins
 from torchtitan_rl_ft.rollout.protocols import DataSource, HeldOutSource, Prompt, Response
 from torchtitan_rl_ft.rollout.tasks.sorting import SortDigits, is_held_out, reward
@@ -119,7 +118,6 @@ def module():
 def test_default_plugins_load():
     source = plugins.load_data_source(f"{SORTING}:SortDigits", context(), journaling=True)
     assert isinstance(source, DataSource) and isinstance(source, HeldOutSource)
-    assert load_reward(f"{SORTING}:reward", context()) is reward
     assert plugins.load_filter("", context()) is None
 
 
@@ -134,8 +132,8 @@ def test_default_plugins_load():
     ],
 )
 def test_what_cannot_be_loaded_says_why(spec, message):
-    with pytest.raises(ConfigError, match="rl.reward") as caught:
-        load_reward(spec, context())
+    with pytest.raises(ConfigError, match="rl.filter") as caught:
+        plugins.load_filter(spec, context())
     assert message in str(caught.value)
 
 

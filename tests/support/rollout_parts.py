@@ -63,9 +63,10 @@ def context(seed: int = 0) -> PluginContext:
 class LocalWorkers:
     """Stands in for `RewardWorkers`, and calls a test's closure on the event loop."""
 
-    name, batched = "rl.reward = 'reward'", ()
+    batched = ()
 
-    def __init__(self, reward, timeout_s: float) -> None:
+    def __init__(self, reward, timeout_s: float, spec: str = "reward") -> None:
+        self.name, self._spec = f"rl.reward = {spec!r}", spec
         self._reward, self._timeout_s = native_caller(reward), timeout_s
 
     async def call(self, prompt, responses, positions):
@@ -74,12 +75,12 @@ class LocalWorkers:
             async with asyncio.timeout(self._timeout_s):
                 result = self._reward(prompt, response)
                 return {
-                    "reward": [Score.of(await result if inspect.isawaitable(result) else result)]
+                    self._spec: [Score.of(await result if inspect.isawaitable(result) else result)]
                 }
         except TimeoutError:
-            return Failed("reward", Failure("timed out", timed_out=True))
+            return Failed(self._spec, Failure("timed out", timed_out=True))
         except Exception as e:
-            return Failed("reward", Failure.of(failure(e)))
+            return Failed(self._spec, Failure.of(failure(e)))
 
     async def close(self) -> None:
         pass

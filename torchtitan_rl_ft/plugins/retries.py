@@ -96,6 +96,9 @@ class Tries:
         self.count = 0
         self.rare_since_s = math.inf
         """When the call first failed while that was rare. Infinite while it is not rare."""
+        self.until_s = 0.0
+        """Until when it is known to have failed. The time that it then spends in a queue, or waits
+        for its control, proves nothing."""
         self.wants_fresh_worker = False
         """Whether the call has just failed again in a worker in which it had failed before."""
         self.penalty: Penalty | None = None
@@ -125,6 +128,8 @@ class Tries:
         self._workers.add(failure.worker)
         if self.count == 1:
             logger.info("%s\n%s", self, failure.traceback)
+        if not (self.count == 2 and self.wants_fresh_worker):  # a fresh worker gets its try
+            self.until_s = clock.now()
         self._blamable += not failure.blameless
         repeats = self._blamable > 1 and not self.wants_fresh_worker
         if (repeats or not repeatable) and self._penalize():
@@ -138,6 +143,7 @@ class Tries:
             await asyncio.sleep(next(self._pauses))
             if is_due or self._in_outage:
                 return Verdict.RETRY
+            self.until_s = clock.now()
         self.close()
         return Verdict.UNSCORED
 
@@ -253,7 +259,7 @@ class TrainingWaits(Waits):
     async def gives_up(self, tries: Tries) -> bool:
         is_rare = await self._is_rare(tries)
         tries.rare_since_s = min(tries.rare_since_s, clock.now()) if is_rare else math.inf
-        if clock.now() - max(tries.rare_since_s, tries.control.works_since_s) >= RARE_S:
+        if tries.until_s - max(tries.rare_since_s, tries.control.works_since_s) >= RARE_S:
             self._give_up(tries)
             return True
         self._limit_wait(tries)

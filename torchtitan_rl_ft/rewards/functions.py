@@ -5,9 +5,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
-import itertools
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -51,6 +50,9 @@ MISLEADING_PATHS = (
     "folder. That is right if it adds its own folder. Otherwise, open os.path.abspath(path), or "
     "start the job in the folder where the paths start (docs/reference/images.md#relative-paths)"
 )
+
+UNKNOWN: dict[str, Any] = {"scores": []}
+"""Takes the place of an answer that depends on a judge, in a command that has none."""
 
 
 @dataclass(frozen=True)
@@ -172,6 +174,7 @@ class RewardWorkers(PluginWorkers):
         self._encode = functools.lru_cache(16)(  # once for the calls of a group
             lambda text: context.tokenizer.encode(text, add_special_tokens=False).ids
         )
+        self._worked: Callable[[], Awaitable[object]] | None = None
         self._first_call_s: float | None = None
         self._queue, self._queued_s = 0, 0.0
 
@@ -191,11 +194,27 @@ class RewardWorkers(PluginWorkers):
             async with self.settings.turn or contextlib.nullcontext():
                 began_s = clock.now()
                 result = await self._call(prompt, responses, positions)
+                if not isinstance(result, Failed):
+                    self._worked = functools.partial(self._call, prompt, responses, positions)
+                elif result.failure.worker and not result.failure.blameless:
+                    await self._replace_if_spoiled()
         finally:
             self._queue -= 1
         if self.settings.turn and not isinstance(result, Failed):
             self._note_queue(began_s)
         return result
+
+    async def _replace_if_spoiled(self) -> None:
+        """Repeat the last call that has worked, and replace the worker if it fails now.
+
+        A call that raises can leave its worker unusable, as an assertion on a GPU does. The samples
+        that are tried after it would then fail in every worker, and share its verdict.
+        """
+        if self._worked and isinstance(again := await self._worked(), Failed):
+            worked, self._worked = self._worked, None  # an outage costs one worker, not one a call
+            await self.replace(again.failure.worker)
+            if worked and not isinstance(await worked(), Failed):
+                self._worked = worked
 
     def _note_queue(self, began_s: float) -> None:
         """Count the time of a call that has kept others waiting."""
@@ -211,32 +230,43 @@ class RewardWorkers(PluginWorkers):
     ) -> dict[str, list[Score]] | Failed:
         requests = self._requests(prompt, responses, positions)
         answers: list[dict[str, Any]] = []
+        while len(answers) < len(requests):
+            more, failure = await self._ask_with_judges(requests[len(answers) :])
+            if failure and answers:  # it may lack the result of a function that had no judge
+                more, failure = [*(a for a in more if "error" not in a), UNKNOWN], None
+            answers += more
+            if failure:
+                failed = sum("error" not in answer for answer in answers)
+                return Failed(requests[failed]["spec"], failure)
+        found: dict[str, list[Score]] = {spec: [] for spec in self.specs}
+        for request, answer in zip(requests, answers, strict=True):
+            scores = [Score(**score) for score in answer["scores"]]
+            found[request["spec"]] += scores or [Score()] * len(request["responses"])
+        return found
+
+    async def _ask_with_judges(
+        self, requests: Sequence[dict[str, Any]]
+    ) -> tuple[list[Any], Failure | None]:
+        """`ask`, for calls that may have questions for a judge."""
+        answers: list[dict[str, Any]] = []
         failure: Failure | None = None
 
         async def attempt(ticket: Ticket | None) -> None:
             nonlocal answers, failure
             held, limit_s = {"ticket": ticket and vars(ticket)}, self.settings.timeout_s
-            questions = [
-                Question(each["spec"], each | held, limit_s * len(each["responses"]))
-                for each in requests
-            ]
-            answers, failure = await self.ask(questions)
+            sent: list[dict[str, Any]] = [each | held for each in requests]
+            sent[0]["lists"] = {}  # the worker passes it on to the following calls
+            answers, failure = await self.ask(
+                [Question(each["spec"], each, limit_s * len(each["responses"])) for each in sent]
+            )
 
-        found: dict[str, list[Score]] = {spec: [] for spec in self.specs}
-        unusable: dict[str, Any] = {"scores": []}
         try:
             await with_judges(attempt)
         except NoJudge:
             # `preview` and `check` start no engines, so a function that asks a judge has no score.
-            answers = [unusable if a.get("asked") or "error" in a else a for a in answers]
-        else:
-            if failure:
-                failed = sum("error" not in answer for answer in answers)
-                return Failed(requests[failed]["spec"], failure)
-        for request, answer in itertools.zip_longest(requests, answers, fillvalue=unusable):
-            scores = [Score(**score) for score in answer["scores"]]
-            found[request["spec"]] += scores or [Score()] * len(request["responses"])
-        return found
+            answers = [UNKNOWN if a.get("asked") or "error" in a else a for a in answers]
+            return answers or [UNKNOWN], None
+        return answers, failure
 
     def _requests(
         self, prompt: Prompt, responses: Sequence[Response], positions: Sequence[int]
@@ -249,10 +279,8 @@ class RewardWorkers(PluginWorkers):
         }
         whole = [(positions[0], list(map(vars, responses)))]
         singly = [(i, [vars(each)]) for i, each in zip(positions, responses, strict=True)]
-        requests: list[dict[str, Any]] = [
+        return [
             shared | {"spec": spec, "sample": first, "responses": part}
             for spec in self.specs
             for first, part in (whole if spec in self.batched else singly)
         ]
-        requests[0]["lists"] = {}  # the worker passes it on to the following calls
-        return requests

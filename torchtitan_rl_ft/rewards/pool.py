@@ -50,9 +50,9 @@ class WorkerPool:
     on its stdin with one on its stdout, and exits when its stdin closes. A late worker is killed
     with its subprocesses and replaced: a user's code cannot be trusted to interrupt itself.
 
-    `concurrency` limits the calls of all workers together. If it exceeds `size`, the workers must
-    use `plugins/workers/overlap.py`. A call that may have failed because of others in its worker is
-    then repeated among a few, and at last alone. `on_crowded` is told if that cures a timeout.
+    `concurrency` limits the calls of all workers together. If it exceeds `size`, calls overlap in a
+    worker (`plugins/workers/overlap.py`). A call that may have failed because of the others is then
+    repeated among a few, and at last alone. `on_crowded` is told if that cures a timeout.
     """
 
     def __init__(
@@ -133,15 +133,16 @@ class WorkerPool:
             call.shared = calls[0].shared = True  # the others are marked already
         calls.append(call)
         tasks: list[asyncio.Task[Any]] = []
-        overlaps, blocked_s = call.most > 1, 0.0
+        blocked_s = 0.0
 
         async def ask(question: Question, free: asyncio.Event) -> Any:
-            request, timeout_s = question.request, question.timeout_s
+            on_waiting = free.set if call.most > 1 else lambda: None
             try:
                 async with self._turns[question.function]:
-                    if overlaps:
-                        return await worker.ask_overlapping(request, timeout_s, free.set)
-                    return await worker.ask(request, timeout_s)
+                    # Even a lone `async` call is sent this way, so that it logs where it hangs.
+                    return await worker.ask_overlapping(
+                        question.request, question.timeout_s, on_waiting
+                    )
             finally:
                 free.set()
 

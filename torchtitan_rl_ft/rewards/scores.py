@@ -9,8 +9,8 @@ from collections.abc import Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-LARGEST = 3e38
-"""The journal stores rewards as float32, which ends just above this."""
+LARGEST = 1.5e38
+"""The journal stores rewards and advantages as float32, which must hold twice this."""
 
 LINEAR_UP_TO = 1e37
 
@@ -83,7 +83,12 @@ def reward_metrics(logs: Iterable[RewardLog]) -> dict[str, float]:
         for key, values in log.items():
             joined[key] += values
     counts = {key for key in joined if key.split("/")[2:] == ["failed"]}
-    return {k: sum(v) if k in counts else sum(v) / len(v) for k, v in joined.items()}
+    return {k: sum(v) if k in counts else _mean(v) for k, v in joined.items()}
+
+
+def _mean(values: Sequence[float]) -> float:
+    total = sum(values)
+    return total / len(values) if math.isfinite(total) else sum(v / len(values) for v in values)
 
 
 def keeping_all(logged: Mapping[str, Any], own: dict[str, Any]) -> dict[str, Any]:
@@ -103,6 +108,8 @@ def _finite(value: Any) -> float | None:
         return None
     try:
         number = float(value)
+    except OverflowError:  # an integer beyond the range of floats
+        return sys.float_info.max if value > 0 else -sys.float_info.max
     except (TypeError, ValueError) as e:
         raise ValueError(f"the reward {value!r:.80} is not a number") from e
     return number if math.isfinite(number) else None

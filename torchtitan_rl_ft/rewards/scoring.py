@@ -55,20 +55,19 @@ class RewardSet:
     ) -> Scores:
         """Return the scores of all responses, or else the errors of those that are given up."""
         result = await self._try(prompt, responses)
-        if isinstance(result, Failed) and retries is None:
-            return {i: {result.spec: Score(error=result.failure.error)} for i in responses}
         if isinstance(result, Failed):
-            assert retries is not None
+            if retries is None:
+                return {i: {result.spec: Score(error=result.failure.error)} for i in responses}
             tries = Tries(retries, f"rl.reward = {result.spec!r}", self.control)
+            suspects = list(responses)
             with contextlib.closing(tries):
-                suspects = list(responses)
                 while isinstance(result, Failed):
                     failure = result.failure
-                    if len(responses) > 1:
+                    # The first failure is reported at once, because it starts the job's limits.
+                    if tries.count and len(responses) > 1:
                         alone = await self._failing_alone(prompt, responses, suspects, failure)
                         suspects = alone or list(responses)
-                    verdict = await tries.failed(failure, suspects)
-                    if verdict is not Verdict.RETRY:
+                    if await tries.failed(failure, suspects) is not Verdict.RETRY:
                         score = Score(error=failure.error, penalty=tries.penalty)
                         return {i: {result.spec: score} for i in suspects}
                     if tries.wants_fresh_worker:
@@ -85,15 +84,15 @@ class RewardSet:
     async def _failing_alone(
         self, prompt: Prompt, responses: dict[int, Response], suspects: list[int], failure: Failure
     ) -> list[int]:
-        """Return the suspects that fail alone as their group has, so that the others need not be
-        given up with them. The scores of these calls are not used."""
-        if failure.blameless:  # more calls would only add to the load of a failing service
-            return []
+        """Return the suspects that fail without the others as their group has, so that the others
+        need not be given up with them. The scores of these calls are not used."""
+        if failure.blameless and not await self.control.works():
+            return []  # more calls would only add to the load of a failing service
         found = []
         for i in suspects:
-            result = await self._try(prompt, {i: responses[i]})
-            alone = result.failure if isinstance(result, Failed) else None
-            if alone and not alone.blameless and alone.timed_out == failure.timed_out:
+            # Two copies, because a function that compares responses may refuse a group of one.
+            result = await self.workers.call(prompt, [responses[i]] * 2, [i, i])
+            if isinstance(result, Failed) and _kind(result.failure) == _kind(failure):
                 found.append(i)
         return found
 
@@ -103,8 +102,19 @@ class RewardSet:
         return await self.workers.call(prompt, list(responses.values()), list(responses))
 
     async def _repeat(self, call: dict[str, Any]) -> bool:
+        prompt = Prompt.from_json(call["prompt"])
         responses = {i: Response(**fields) for i, fields in call["responses"]}
-        return not isinstance(await self._try(Prompt.from_json(call["prompt"]), responses), Failed)
+        result = await self._try(prompt, responses)
+        if isinstance(result, Failed) and result.failure.worker and not result.failure.blameless:
+            # After a restart, the failing sample may spoil each worker with its first call.
+            await self.workers.replace(result.failure.worker)
+            result = await self._try(prompt, responses)
+        return not isinstance(result, Failed)
+
+
+def _kind(failure: Failure) -> tuple[bool, bool]:
+    """What decides which of the user's rewards a failure gets."""
+    return failure.timed_out, failure.blameless
 
 
 def _to_json(prompt: Prompt, responses: dict[int, Response]) -> dict[str, Any]:

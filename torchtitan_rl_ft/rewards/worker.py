@@ -150,12 +150,12 @@ def _answer(
 ) -> dict[str, Any]:
     """Answer one request of the pool: call the function that it names, or cancel an earlier call.
 
-    An exception of the user's code becomes an answer with `"error"`. If the request has an id, an
-    `async` call may go on in the background, and `calls` sends its answer when it ends.
+    An exception of the user's code becomes an answer with `"error"`. An `async` call may go on in
+    the background, and `calls` sends its answer when it ends.
     """
     if "cancel" in request:
         return calls.cancel(request["cancel"])
-    call_id = request.pop("id", None)
+    call_id = request.pop("id")
     ticket_fields = request.pop("ticket", None)
     ticket = Ticket(**ticket_fields) if ticket_fields else None
     worker = workers[request.pop("spec")]
@@ -166,8 +166,7 @@ def _answer(
         answer = failure(e)
     if not inspect.isawaitable(answer):
         return answer | _observations(ticket)
-    call = _finish(answer, ticket)
-    return awaited(call) if call_id is None else calls.start(call_id, call)
+    return calls.start(call_id, _finish(answer, ticket))
 
 
 async def _finish(pending: Awaitable[dict[str, Any]], ticket: Ticket | None) -> dict[str, Any]:

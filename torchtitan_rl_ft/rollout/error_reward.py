@@ -6,7 +6,7 @@ import math
 from collections.abc import Mapping, Sequence
 
 from torchtitan_rl_ft.config.sections.environment import LOWEST, Penalty
-from torchtitan_rl_ft.rewards.scores import Score
+from torchtitan_rl_ft.rewards.scores import Score, storable
 from torchtitan_rl_ft.rewards.weighted import ENVIRONMENT
 from torchtitan_rl_ft.rollout.episode import Episode
 
@@ -49,7 +49,7 @@ def with_penalties(rewards: Sequence[float], episodes: Sequence[Episode]) -> lis
     def replaced(reward: float, episode: Episode) -> float:
         if episode.penalty == LOWEST:
             return min(0.0, episode.collected or 0.0)
-        return reward if episode.penalty is None else float(episode.penalty)
+        return reward if episode.penalty is None else storable(float(episode.penalty))
 
     return ranked_last(list(map(replaced, rewards, episodes)), episodes)
 

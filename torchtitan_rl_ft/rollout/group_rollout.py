@@ -328,7 +328,8 @@ class GroupRollout:
             raise GroupFiltered(FLAT_GROUP, group)
         # Groups that were dropped for equal rewards reach no batch, so the next group that is kept
         # logs their mean rewards along with its own mean.
-        group.reward_log["reward/unfiltered"] = [*starvation.not_flat(), float(rewards.mean())]
+        mean = float(rewards.mean(dtype=np.float64))
+        group.reward_log["reward/unfiltered"] = [*starvation.not_flat(), mean]
 
     def _penalize_overlong(self, group: ScoredGroup, episodes: Sequence[Episode]) -> None:
         """Add DAPO's overlong penalty to each episode's reward.
