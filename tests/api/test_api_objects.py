@@ -1,7 +1,6 @@
 """A script's objects reach another process whole, under names and digests that stay the same."""
 
 import contextlib
-import importlib
 import json
 import os
 import subprocess
@@ -9,11 +8,10 @@ import sys
 import types
 from pathlib import Path
 
-import cloudpickle
 import pytest
 
 from torchtitan_rl_ft import ConfigError, cli, run
-from torchtitan_rl_ft.api import job_process
+from torchtitan_rl_ft.api import contents, job_process
 from torchtitan_rl_ft.api.contents import Contents
 from torchtitan_rl_ft.api.overrides import Overrides
 from torchtitan_rl_ft.commands.init import write_job
@@ -126,26 +124,6 @@ except ZeroDivisionError:
     print(traceback.format_exc())
 """
 
-MODULE = """
-import time
-LIMIT = 1
-WEIGHTS: dict = {"a": 1}
-KNOWN = []
-START = time.time() + LIMIT
-
-def known(function):
-    KNOWN.append(function)
-    return function
-
-@known
-def score(completions):
-    return LIMIT * len(WEIGHTS)
-
-def configure(limit):
-    global LIMIT
-    LIMIT = limit
-"""
-
 
 @pytest.fixture
 def script(tmp_path, monkeypatch):
@@ -172,7 +150,7 @@ def send(monkeypatch):
 
         def store(job):
             given = Overrides(job)
-            folder = stack.enter_context(given.objects.stored({}))
+            folder, _ = stack.enter_context(given.objects.served(cli.job_of(None, given.values)))
             monkeypatch.setenv(objects.SCRIPT_ENV, folder)
             return given.values
 
@@ -202,8 +180,10 @@ def python(text, **env):
 
 
 def test_every_kind_of_callable_works_in_another_process(script, send):
-    values = send(script(SCRIPT).job)
-    assert values["rl.reward"] == [*(f"__main__:{name}" for name in NAMES), "math"]
+    job = script(SCRIPT).job
+    tools = [*job["rl.reward"][:-1], *job["environment.tools"]]
+    values = send({"environment.tools": tools, "environment.python": sys.executable})
+    assert values["environment.tools"] == [f"__main__:{name}" for name in (*NAMES, "look", "Clock")]
     Path("train.py").write_text("edited")
     line = SCRIPT.splitlines().index("    return 1 / value") + 1
     printed = python(IN_THE_JOB, WHERE="job")
@@ -253,21 +233,40 @@ def test_a_model_is_digested_by_its_weights(script):
 )
 def test_what_cannot_be_pickled_is_named(script, statement, problem):
     main = script(f"{statement}\ndef ask(): return X\ndef score(completions): return ask()")
-    message = f"rl.reward: cannot send score .* ask's variable {problem}.*functools.cache"
+    message = f"rl.filter: cannot send score .* ask's variable {problem}.*functools.cache"
     with pytest.raises(ConfigError, match=message) as error:
-        run(None, {"rl.reward": [main.score, main.ask]})
+        run(None, {"rl.filter": main.score})
     assert len(error.value.problems) == 1
+
+
+def test_a_reward_with_a_model_on_a_gpu_is_refused(script):
+    text = "import threading, torch\nX = [threading.Lock(), torch.nn.Linear(1, 1, device='meta')]"
+    main = script(f"{text}\ndef score(completions): return X")
+    with pytest.raises(ConfigError, match="a tensor on meta.*keep the script off the GPU"):
+        run(None, {"rl.reward": main.score})
+
+
+def test_a_reward_that_cannot_be_pickled_has_a_digest_that_shows_edits(script):
+    text = """import httpx, sqlite3, time
+class Judge:
+    def __init__(self): self.db, self.scale = sqlite3.connect(":memory:"), 2
+    def __call__(self, completions): return [CLIENT, self.db, self.scale, 3]
+CLIENT, judge = httpx.Client(headers={"now": str(time.time())}), Judge()
+"""
+    edits = [text, text, text.replace("2", "4"), text.replace("3]", "4]")]
+    first, again, *edited = (contents.of_uncopied("", script(t).judge).digest for t in edits)
+    assert first == again and len({first, *edited}) == 3
 
 
 def test_only_the_process_of_an_object_unpickles_it(script, send):
     main = script(
         "class Model:\n    def __reduce__(self): return int, ('broken',)\n"
-        "MODEL = Model()\ndef score(completions): return MODEL\ndef loss(tokens): return 1"
+        "MODEL = Model()\ndef keep(prompt): return MODEL\ndef loss(tokens): return 1"
     )
-    send({"rl.reward": main.score, "rl.loss_function": main.loss})
+    send({"rl.filter": main.keep, "rl.loss_function": main.loss})
     assert loading.function("rl.loss_function", "__main__:loss")(None) == 1
-    with pytest.raises(ConfigError, match="rl.reward.*score's variable MODEL cannot be unpickled"):
-        loading.find("rl.reward", "__main__:score")
+    with pytest.raises(ConfigError, match="rl.filter.*keep's variable MODEL cannot be unpickled"):
+        loading.find("rl.filter", "__main__:keep")
 
     index = Path(os.environ[objects.SCRIPT_ENV], objects.INDEX)
     index.write_text(json.dumps(json.loads(index.read_text()) | {"python": "cpython-39"}))
@@ -281,19 +280,6 @@ def test_a_source_and_a_filter_share_an_instance(script, send):
     values = send({"rl.data_source": source, "rl.filter": source.note})
     copy, note = (loading.load(key, spec, None) for key, spec in values.items())
     assert note.__self__ is copy and copy is not source
-
-
-def test_a_module_can_be_copied_like_the_script(script, send):
-    Path("api_limits.py").write_text(MODULE)
-    module = importlib.import_module("api_limits")
-    module.configure(2)
-    cloudpickle.register_pickle_by_value(module)
-    try:
-        spec = send({"rl.reward": module.score})["rl.reward"]
-    finally:
-        cloudpickle.unregister_pickle_by_value(module)
-    module.LIMIT = 1
-    assert loading.find("rl.reward", spec)([]) == 2
 
 
 def test_options_that_lose_their_types_get_a_warning(capsys):

@@ -6,12 +6,18 @@ import signal
 import sys
 from pathlib import Path
 
+import psutil
 import pytest
 from calling_model import make_calling_model
 from job_run import COMMAND, SUPERVISOR, Job
 from jupyter_client import BlockingKernelClient
 from jupyter_client.connect import write_connection_file
 from pretrained import require_smollm2
+from waiting import wait_for
+
+from torchtitan_rl_ft.environments import names
+from torchtitan_rl_ft.host.process import descendants, kill
+from torchtitan_rl_ft.run_folder import ProcessId
 
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(600)]
 
@@ -19,7 +25,7 @@ EXAMPLE = Path(__file__).parents[2] / "examples/script/train.py"
 NEW_CODE = "other code than the last one"
 
 SCRIPT = '''
-import dataclasses, functools, logging, os, sys
+import dataclasses, decimal, functools, logging, os, sqlite3, sys
 import torchtitan_rl_ft
 import neighbour
 
@@ -57,13 +63,24 @@ def typed(completions, grid, **_):
     SEEN["kinds"] = len(KINDS)
     return [float(each == {"cells": ((1, 2),)}) for each in grid]
 
+DB, CALLS = sqlite3.connect(":memory:"), []
+DB.executescript("create table t(x); insert into t values (3)")
+decimal.getcontext().prec = 2
+
+def third(completions, **_):
+    with open("calls", "a") as log:
+        print(os.getpid(), len(CALLS), file=log)
+    CALLS.append(completions)
+    [[divisor]] = DB.execute("select x from t")
+    return [float(decimal.Decimal(1) / divisor)] * len(completions)
+
 def loss(tokens, scale):
     return scale + neighbour.SHAPING.penalty + 1e-6 * tokens.logprob
 
 logging.basicConfig(level=logging.INFO)
 neighbour.SHAPING.penalty, os.environ["BONUS"] = 2, "10"
 
-rewards = [played, typed, lambda completions, **_: [SEEN["kinds"]] * len(completions)]
+rewards = [played, third, typed, lambda completions, **_: [SEEN["kinds"]] * len(completions)]
 job = {
     "job.dump_folder": "run",
     "model.hf_assets_path": "model",
@@ -79,7 +96,8 @@ job = {
     "checkpoint.mirror": "mirror",
 }
 if sys.argv[2:]:
-    sys.exit(print(torchtitan_rl_ft.evaluate(None, job, samples=2)["rewards/shaped/mean"]))
+    found = torchtitan_rl_ft.evaluate(None, job, samples=2, step=int(sys.argv[1]))
+    sys.exit(print(found["step"], found["rewards/shaped/mean"], found["rewards/third/mean"]))
 sys.exit(torchtitan_rl_ft.run(None, job).exit_code)
 '''
 NEIGHBOUR = """
@@ -103,6 +121,12 @@ def series(job):
     return len(json.loads((job.folder.path / "eval_series.json").read_text())["digests"])
 
 
+def first_calls(job):
+    """By each reward worker's pid, the number of calls that it found in the script's list."""
+    lines = (job.folder.path.parent / "calls").read_text().splitlines()
+    return dict(map(int, line.split()) for line in reversed(lines))
+
+
 def finish(job, *command):
     job.spawn(SUPERVISOR, *command)
     assert job.end(timeout_s=400) == 0, job.story()
@@ -112,17 +136,22 @@ def finish(job, *command):
 
 @pytest.fixture(scope="module")
 def trained(tmp_path_factory):
-    """Its rollout was killed while the script and its neighbour were gone. The script has the
-    variables of torchrun."""
+    """Its reward's worker and then its rollout were killed while the script and its neighbour were
+    gone. The script has the variables of torchrun."""
     folder = tmp_path_factory.mktemp("script")
     make_calling_model(folder / "model", end_logit=3)
     (source := folder / "src").mkdir()
     (source / "train.py").write_text(SCRIPT)
     (source / "neighbour.py").write_text(NEIGHBOUR)
     with Job(folder / "run") as job:
-        job.spawn(SUPERVISOR, sys.executable, "src/train.py", "5", **TORCHRUN)
+        job.spawn(SUPERVISOR, sys.executable, "src/train.py", "6", **TORCHRUN)
         job.wait_step(1)
         moved = source.rename(folder / "moved")
+        [worker] = first_calls(job)
+        job.forks = [server := ProcessId.of(psutil.Process(worker).ppid()), *descendants(server)]
+        assert names.find(job.folder.path, names.IDLE, names.PLAYING, names.STEPPING)
+        kill(ProcessId.of(worker))
+        wait_for(lambda: len(first_calls(job)) == 2, "another worker", 100)
         job.strike("rollout")
         assert job.end() == 0, job.story()
         job.assert_whole()
@@ -133,46 +162,47 @@ def trained(tmp_path_factory):
 
 @pytest.mark.ci
 def test_objects_of_every_kind_train_through_a_kill(trained):
-    for row in trained.metrics()[:5]:
+    for row in trained.metrics()[:6]:
         means = [row[f"rewards/{name}/mean"] for name in ("played", "typed", "lambda", "flat")]
         assert means == [1, 1, 4, 0.25]
         assert row["rewards/shaped/mean"] == 8
+        assert row["rewards/third/mean"] == pytest.approx(0.33)
         assert row["rewards/environment/mean"] > 10
         assert row["loss"] == pytest.approx(7, rel=0.01)
     logs = (trained.folder.path / "logs/rollout").glob("*.log")
     assert ["INFO neighbour: the reward is shaped" in log.read_text() for log in logs] == [True] * 2
+    assert list(first_calls(trained).values()) == [0, 0, 0]
+    assert not any(each.alive() for each in trained.forks)
 
 
-def test_the_script_or_a_command_resumes_the_run(trained):
+def test_only_the_script_resumes_the_run(trained):
     job, run = trained, str(trained.folder.path)
     script = job.folder.path.parent / "src/train.py"
-    assert NEW_CODE not in finish(job, *COMMAND, "run", "--run-folder", run, "--training.steps=6")
-    assert (job.step(), series(job), job.metrics()[-1]["rewards/typed/mean"]) == (6, 1, 1)
-    assert job.metrics()[-1]["rewards/shaped/mean"] == 8
-    assert "script gave to BONUS and neighbour.SHAPING" in job.err()
+    for name, *words in (("run", "--run-folder", run, "--training.steps=7"), ("eval", run)):
+        job.spawn(name, *COMMAND, name, *words)
+        assert job.end(name) == 2 and "Run the script again" in job.err(name), job.story()
+
+    assert NEW_CODE not in finish(job, sys.executable, str(script), "7")
+    assert (job.step(), series(job), job.metrics()[-1]["rewards/shaped/mean"]) == (7, 1, 8)
 
     script.write_text("# Every line moves.\n" + SCRIPT.replace("0.25", "0.5"))
-    [said] = [x for x in finish(job, sys.executable, str(script), "7").split("\n") if NEW_CODE in x]
+    [said] = [x for x in finish(job, sys.executable, str(script), "8").split("\n") if NEW_CODE in x]
     assert said.endswith(": __main__:flat")
     assert (series(job), job.metrics()[-1]["rewards/flat/mean"]) == (2, 0.5)
 
     script.write_text(script.read_text().replace('= 2, "10"', '= 3, "10"'))
-    [said] = [x for x in finish(job, sys.executable, str(script), "8").split("\n") if NEW_CODE in x]
+    [said] = [x for x in finish(job, sys.executable, str(script), "9").split("\n") if NEW_CODE in x]
     assert said.endswith(": neighbour.SHAPING")
     assert (series(job), job.metrics()[-1]["rewards/shaped/mean"]) == (3, 7)
 
-    job.spawn("eval", *COMMAND, "eval", run, "--json")
-    assert job.end("eval") == 0, job.story()
-    assert json.loads(job.out("eval"))["rewards/shaped/mean"] == 7
-    job.spawn("evaluate", sys.executable, str(script), "8", "evaluate")
-    assert job.end("evaluate") == 0 and job.out("evaluate").endswith("\n7.0\n"), job.story()
+    job.spawn("evaluate", sys.executable, str(script), "9", "evaluate")
+    assert job.end("evaluate") == 0 and job.out("evaluate").endswith("\n9 7.0 0.33\n"), job.story()
     assert "has no effect" not in job.err("evaluate")
 
     job.spawn("download", *COMMAND, "download", "mirror", "copy")
     assert job.end("download") == 0, job.story()
-    job.spawn("copy", *COMMAND, "run", "--run-folder", "copy", "--training.steps=9")
-    assert job.end("copy") == 2 and "Run that script again" in job.err("copy"), job.story()
-    assert "had settings for its plug-ins" in job.err("copy")
+    job.spawn("copy", *COMMAND, "run", "--run-folder", "copy", "--training.steps=10")
+    assert job.end("copy") == 2 and "Run the script again" in job.err("copy"), job.story()
 
 
 @pytest.mark.alone

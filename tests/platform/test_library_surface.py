@@ -27,6 +27,7 @@ def table(text):
 # Our class, and the methods of a library that it overrides.
 OVERRIDES = table("""
 api.pickling:Pickler reducer_override
+api.copying:Copier reducer_override
 data.chat_template:_GenerationTag parse
 models.float32_head:Float32Head forward
 models.float32_head:_Float32Logits forward backward

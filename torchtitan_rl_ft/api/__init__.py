@@ -4,12 +4,14 @@
         |                        |              ^                                   |
         +-> result.py       overrides.py        +---------- host/caller.py ---------+
 
-overrides.py gives functions to script_objects.py, which pickles (pickling.py) and digests
-(contents.py) those that the job cannot import. plugins/objects.py loads them.
+overrides.py gives functions to script_objects.py, which names them, and divides the job's plug-ins:
 
-script_settings.py stores what the script has changed in the modules that the job does import.
-variables.py describes those modules, differences.py compares them with a fresh import, and
-changes.py decides what to send. plugins/settings.py restores it.
+* Rewards and environments run in forks of the script (plugins/forks/).
+* The others are copied with the user's modules (copying.py, pickling.py). plugins/objects.py loads
+  them.
+
+For a resume to notice an edit, contents.py digests each object, and script_modules.py what the
+script has given to its modules.
 
 The job runs in a child process, because a supervisor needs a process of its own: it handles
 signals, runs an event loop, changes the environment, and kills all its descendants at the end.

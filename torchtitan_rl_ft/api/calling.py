@@ -6,6 +6,7 @@ import contextlib
 import os
 import sys
 import tempfile
+import threading
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -14,13 +15,15 @@ from torchtitan_rl_ft import cli
 from torchtitan_rl_ft.api import job_process
 from torchtitan_rl_ft.api.overrides import Overrides
 from torchtitan_rl_ft.commands.init import lacks_a_file
-from torchtitan_rl_ft.config.derived.plugin_spec import PluginSpec
 from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.exit_codes import ExitCode, Transient
 from torchtitan_rl_ft.host.caller import JobState
-from torchtitan_rl_ft.job import user_code
 from torchtitan_rl_ft.run_folder import is_supervised
 from torchtitan_rl_ft.supervisor import fatal, library_env
+
+_preparing = threading.Lock()
+"""No thread forks the script while another imports or pickles for its own call."""
 
 
 def call(
@@ -42,23 +45,27 @@ def call(
             f"config_file must be the path of a TOML file, got {type(config_file).__name__}: "
             "pass values as the second argument"
         )
-    given = Overrides(overrides)
     file = None if config_file is None else os.fspath(config_file)
-    if file is None and not given.values:
-        raise ConfigError("no job was given: pass a TOML file, or keys as the second argument")
-    if lacks_a_file(file, given.values):
-        given.values.setdefault("job.dump_folder", f"./outputs/{_script_name()}")
-    if command[0] != "eval" or not os.path.isdir(file or ""):
-        storing = given.objects.stored(_plugins(file, given.values))
-    elif given.objects.has_pickles:
-        raise ConfigError(
-            f"{file} is a run folder, which has its own objects. To use the script's, pass the job "
-            "as you do to run(), and the trained model as model=result.export_path"
-        )
-    else:
-        storing = contextlib.nullcontext("")
-    with storing as objects:
-        state = job_process.run_to_end(file, given.values, given.objects.packaged, objects, command)
+    with contextlib.ExitStack() as stack:
+        with _preparing:
+            given = Overrides(overrides)
+            if file is None and not given.values:
+                raise ConfigError(
+                    "no job was given: pass a TOML file, or keys as the second argument"
+                )
+            if lacks_a_file(file, given.values):
+                given.values.setdefault("job.dump_folder", f"./outputs/{_script_name()}")
+            if command[0] != "eval" or not os.path.isdir(file or ""):
+                folder, server = stack.enter_context(given.objects.served(_job(file, given.values)))
+            elif given.objects.has_any:
+                raise ConfigError(
+                    f"{file} is a run folder, which has its own code. To use the script's, pass "
+                    "the job as you do to run(), and the checkpoint as step=N"
+                )
+            else:
+                folder, server = "", None
+        packaged = given.objects.packaged
+        state = job_process.run_to_end(file, given.values, packaged, folder, command, server)
     problems, code = state.get("problems"), state["exit_code"]
     if problems or code == ExitCode.CONFIG or state["cause"].startswith(fatal.NOT_NOW):
         late = "\n    ".join([state["cause"], *state.get("detail", [])])  # found by a role
@@ -66,11 +73,11 @@ def call(
     return state
 
 
-def _plugins(file: str | None, values: dict[str, Any]) -> dict[str, list[PluginSpec]]:
-    """Also those that the file names. This avoids the run folder, whose storage may fail."""
+def _job(file: str | None, values: dict[str, Any]) -> Resolved | None:
+    """This avoids the run folder, whose storage may fail."""
     with tempfile.TemporaryDirectory() as empty, contextlib.suppress(ConfigError):
-        return user_code.plugins(cli.job_of(file, values | {"job.dump_folder": empty}))
-    return {}  # the command reports that error
+        return cli.job_of(file, values | {"job.dump_folder": empty})
+    return None  # the command reports that error
 
 
 def _script_name() -> str:

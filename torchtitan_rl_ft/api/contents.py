@@ -6,6 +6,7 @@ The pickle's own bytes also depend on hash seeds, addresses, file names and line
 from __future__ import annotations
 
 import dis
+import functools
 import io
 import pickle
 import re
@@ -14,11 +15,14 @@ from dataclasses import is_dataclass
 from types import CodeType, FunctionType, ModuleType
 from typing import Any, TypeVar
 
+from typing_extensions import override
 from xxhash import xxh3_128
 
-from torchtitan_rl_ft.api.pickling import Pickler, Variable, is_own_module, is_tensor
+from torchtitan_rl_ft.api.pickling import OnDevice, Pickler, Variable, is_own_module, is_tensor
+from torchtitan_rl_ft.config.derived.plugin_spec import SCRIPT
 
 _ATOMS = {str, float, bool, type(None)}
+_TRANSPARENT = (SCRIPT, "abc", "builtins", "functools", Variable.__module__)
 _GENERATED = re.compile(r"__(?!doc_|annotations_|\w+_fields__)\w+__")  # of a class's attributes
 
 
@@ -27,7 +31,6 @@ class Contents:
 
     def __init__(self, name: str, root: Any) -> None:
         self.modules: set[str] = set()  # that it refers to, or that its code imports
-        self.names: set[str] = set()  # of the functions and classes that it takes from them
         self.code: list[CodeType] = []  # of the functions that it holds by value
         self._pickler = Pickler(io.BytesIO())
         digest, pending = xxh3_128(), [(name, root)]
@@ -74,14 +77,13 @@ class Contents:
         reduced = self._reduced(value)
         if isinstance(reduced, str):  # it is pickled by this name
             self.modules.add(module := getattr(value, "__module__", None) or "builtins")
-            self.names.add(reduced.partition(".")[0])
             return [module, reduced]
         make, arguments, state, items, pairs, *_ = *reduced, None, None, None
         if is_tensor(value):  # its storage is pickled with its address
             flat = (value.dequantize() if value.is_quantized else value).detach().to_dense().ravel()
             data = flat.view(sys.modules["torch"].uint8).numpy().tobytes()
             return [str(value.dtype), tuple(value.shape), data]
-        if isinstance(value, FunctionType):
+        if isinstance(value, FunctionType) and make is not functools.singledispatch:
             attributes, slots = reduced[2]
             loaded = slots.pop("_cloudpickle_submodules")  # libraries load theirs on demand
             self.modules.update(module.__name__ for module in loaded if is_own_module(module))
@@ -111,3 +113,30 @@ class Contents:
                 self.modules.add(module := instruction.argval)
             elif instruction.opname == "IMPORT_FROM":
                 self.modules.add(f"{module}.{instruction.argval}")
+
+
+class _Partly(Contents):
+    """An object of a library that cannot be pickled, such as a client, counts only by its type."""
+
+    @override
+    def _parts(self, label: str, value: Any) -> list[Any]:
+        home = getattr(value if isinstance(value, FunctionType) else type(value), "__module__", "")
+        try:
+            if home in _TRANSPARENT or is_own_module(sys.modules.get(home)):
+                return super()._parts(label, value)
+            whole = Contents(label, value)
+        except Exception as e:  # the user's objects
+            if isinstance(e.__cause__, OnDevice):
+                raise e.__cause__ from None
+            return []
+        self.modules |= whole.modules
+        self.code += whole.code
+        return [whole.digest]
+
+
+def of_uncopied(name: str, root: Any) -> Contents:
+    """For an object that need not be pickled. Raises PicklingError only for a tensor on a GPU."""
+    try:
+        return Contents(name, root)
+    except pickle.PicklingError:
+        return _Partly(name, root)

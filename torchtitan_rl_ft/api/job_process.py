@@ -20,12 +20,18 @@ from typing import Any, TextIO
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host import hangup
 from torchtitan_rl_ft.host.caller import JobState
+from torchtitan_rl_ft.plugins.forks.client import SERVER_ENV
+from torchtitan_rl_ft.plugins.forks.server import ForkServer
 from torchtitan_rl_ft.plugins.objects import SCRIPT_ENV
 
 COMMAND = ("-m", "torchtitan_rl_ft.api.child")
 IN_JOB_ENV = "TORCHTITAN_RL_FT_IN_JOB"
 POLL_S = 0.1
 PIPE_BYTES = 1 << 20  # one read empties a pipe
+SERVER_LOST = (
+    "the fork of the script that starts the workers of rewards and environments was killed. Run "
+    "the script again"
+)
 
 _STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
@@ -36,6 +42,7 @@ def run_to_end(
     modules: Iterable[str],
     objects: str,
     command: list[str],
+    server: ForkServer | None,
 ) -> JobState:
     """Run `command` on a job whose processes must be able to import `modules`. `objects` is the
     folder of the pickles, or empty. The result always has `exit_code` and `cause`."""
@@ -60,17 +67,20 @@ def run_to_end(
             file=file, values=values, parent=os.getpid(), pipe=pipe, relayed=[*relayed]
         )
         request["command"] = command
+        folders = {SCRIPT_ENV: objects, SERVER_ENV: server.folder if server else ""}
         child = subprocess.Popen(
             [sys.executable, *COMMAND, json.dumps(request)],
             stdin=subprocess.DEVNULL,
             stdout=relayed.get("stdout"),
             stderr=relayed.get("stderr"),
             pass_fds=[pipe],
-            env=_environment(modules, plain="stdout" in relayed) | {SCRIPT_ENV: objects},
+            env=_environment(modules, plain="stdout" in relayed) | folders,
             start_new_session=_forwards_ctrl_c(),
         )
         with _forwarding_hangups(child) as received:
-            _wait(child, selector)
+            if server:
+                server.end_with(child.pid)
+            _wait(child, selector, server)
     if received:
         shutil.rmtree(objects, ignore_errors=True)  # no `finally` of the caller will run
         hangup.die_if_alone(received)
@@ -79,6 +89,8 @@ def run_to_end(
         state.update(json.loads(line))
     if "exit_code" not in state:
         state["exit_code"], state["cause"] = _unreported_end(child.returncode)
+    if server and server.fork.has_failed() and state["exit_code"] != ExitCode.DONE:
+        state.update(exit_code=ExitCode.FAILED.value, cause=SERVER_LOST, problems=[], detail=[])
     return state
 
 
@@ -111,14 +123,23 @@ def _forwarding_hangups(child: subprocess.Popen[bytes]) -> Generator[set[int]]:
         signal.signal(signal.SIGHUP, signal.SIG_DFL)
 
 
-def _wait(child: subprocess.Popen[bytes], selector: selectors.BaseSelector) -> None:
+def _wait(
+    child: subprocess.Popen[bytes], selector: selectors.BaseSelector, server: ForkServer | None
+) -> None:
     """Wait for the process and not for the end of its pipes, which kept engines may hold. Each
-    exception becomes a signal for the job, and the first one is raised when the job has ended."""
+    exception becomes a signal for the job, and the first one is raised when the job has ended.
+
+    The job is also stopped if `server` dies. A new fork cannot replace that, because other threads
+    may have changed the script since the call.
+    """
     errors: list[BaseException] = []
     ended = False
     while not ended:
         try:
             ended = child.poll() is not None
+            if server and not errors and server.fork.has_failed():
+                server = None
+                child.send_signal(signal.SIGINT)
             for key, _ in selector.select(0 if ended else POLL_S):
                 key.data(os.read(key.fd, PIPE_BYTES))
         except BaseException as e:  # SystemExit comes from the caller's handler of SIGTERM

@@ -10,7 +10,6 @@ import linecache
 import marshal
 import re
 import sys
-from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from types import CellType, CodeType, FunctionType
 from typing import IO, Any
@@ -19,18 +18,19 @@ import cloudpickle
 from typing_extensions import override
 
 from torchtitan_rl_ft.config.derived.plugin_spec import SCRIPT
-from torchtitan_rl_ft.plugins import objects, places, settings
+from torchtitan_rl_ft.plugins import objects, settings
 from torchtitan_rl_ft.plugins.sources import is_users
 
 CACHED = type(functools.cache(len))
 MAX_RESULT_BYTES = 2**20
 """A cached function's result with a larger pickle, such as a model, is no setting."""
 
+_DISPATCH = getattr(functools.singledispatch(len), "__code__", None)
 _PER_PROCESS = ("os", "random", "numpy.random.mtrand", "dataclasses")
 """Their global instances, such as `environ` and the generator of `choice`, must not be copied."""
 
 
-class _Call:
+class Call:
     """Unpickles as the result of a call."""
 
     def __init__(self, function: Any, *arguments: Any) -> None:
@@ -48,31 +48,24 @@ class Variable:
     value: Any
 
     def __reduce__(self) -> Any:
-        return objects.leave, (_Call(objects.enter, self.label), self.value)
+        return objects.leave, (Call(objects.enter, self.label), self.value)
+
+
+class OnDevice(TypeError):
+    """Neither a copy nor a fork can use a tensor on a GPU."""
 
 
 class Pickler(cloudpickle.Pickler):
-    def __init__(self, file: IO[bytes], shared: Mapping[int, places.Path] | None = None) -> None:
-        """`shared` has the places of objects that the job's modules hold too, by id."""
+    def __init__(self, file: IO[bytes]) -> None:
         super().__init__(file)
-        self._shared = shared or {}
         self._definitions: dict[str, Any] = {}
         self._sources: dict[str, list[str]] = {}
         self._cells: dict[int, CellType] = {}
 
-    def persistent_id(self, obj: Any) -> Any:
-        path = self._shared.get(id(obj))
-        return path and (objects.PLACE, path)
-
-    def write(self, named: dict[str, Any]) -> None:
-        """Write a file for plugins/objects.py. Pickling the first item fills the other two."""
-        variables = {name: Variable(name, value) for name, value in named.items()}
-        self.dump((variables, self._definitions, self._sources))
-
     @override
     def reducer_override(self, obj: Any) -> Any:
         if is_tensor(obj) and obj.device.type != "cpu":
-            raise TypeError(f"a tensor on {obj.device}")
+            raise OnDevice(f"a tensor on {obj.device}")
         if isinstance(obj, io.TextIOWrapper) and obj not in (sys.stdout, sys.stderr):
             raise TypeError("an open file")  # cloudpickle would make a copy in memory
         if isinstance(obj, CodeType):  # cloudpickle would drop the file's name
@@ -89,6 +82,10 @@ class Pickler(cloudpickle.Pickler):
             return self._cached(obj)
         reduced = super().reducer_override(obj)
         by_value = isinstance(obj, FunctionType) and reduced is not NotImplemented
+        if by_value and obj.__code__ is _DISPATCH:  # it holds weak references
+            registry = dict(obj.registry)
+            make = functools.singledispatch, (registry[object],)
+            return *make, registry, None, None, objects.register
         return self._function(obj, reduced) if by_value else reduced
 
     def _cached(self, function: Any) -> Any:
@@ -146,60 +143,6 @@ class _SmallFile(io.BytesIO):
         if self.tell() + memoryview(data).nbytes > MAX_RESULT_BYTES:
             raise OverflowError
         return super().write(data)
-
-
-class ChangePickler(Pickler):
-    """For the values that the script has given to variables of `modules`."""
-
-    def __init__(
-        self, file: IO[bytes], shared: Mapping[int, places.Path], modules: Collection[str]
-    ) -> None:
-        super().__init__(file, shared)
-        self._modules = modules
-        self._secrets: dict[str, str] = {}
-
-    def write_changes(self, values: dict[places.Path, Any], secrets: Mapping[str, str]) -> None:
-        """A text that equals one of the environment's `secrets` is stored as its name."""
-        self._secrets = {value: name for name, value in secrets.items() if len(value) >= 8}
-        variables = {path: Variable(places.describe(path), v) for path, v in values.items()}
-        self.dump((variables, self._definitions, self._sources))
-
-    @override
-    def persistent_id(self, obj: Any) -> Any:
-        if type(obj) is str and obj in self._secrets:
-            return objects.SECRET, self._secrets[obj]
-        return super().persistent_id(obj)
-
-    @override
-    def reducer_override(self, obj: Any) -> Any:
-        """After `task.score = retry(task.score)`, that name would give the job the old function."""
-        if type(obj) in (FunctionType, CACHED) and obj.__module__ in self._modules:
-            if type(obj) is CACHED:
-                return self._cached(obj)
-            twin = FunctionType(
-                obj.__code__, obj.__globals__, None, obj.__defaults__, obj.__closure__
-            )
-            twin.__kwdefaults__ = obj.__kwdefaults__
-            for name in (*functools.WRAPPER_ASSIGNMENTS, "__dict__"):
-                setattr(twin, name, getattr(obj, name))
-            obj = twin
-        return super().reducer_override(obj)
-
-    @override
-    def _keeps_result(self, function: Any) -> bool:
-        if function.__module__ in self._modules:
-            return bool(as_setting(result_of(function)))
-        return super()._keeps_result(function)
-
-    @override
-    def _function(self, function: FunctionType, reduced: Any) -> Any:
-        """One of a module uses that module's variables in the job too, and no copy of them."""
-        make, (code, namespace, *arguments), state, *rest = super()._function(function, reduced)
-        name = function.__globals__.get("__name__", "")
-        if name in self._modules and function.__globals__ is vars(sys.modules[name]):
-            namespace, used = _Call(vars, sys.modules[name]), state[1]["__globals__"]
-            state[1]["__globals__"] = {k: v for k, v in used.items() if not k.isidentifier()}
-        return make, (code, namespace, *arguments), state, *rest
 
 
 def result_of(cached: Any) -> Any:

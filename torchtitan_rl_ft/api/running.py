@@ -20,9 +20,8 @@ def run(
     variables. You can call this from a script, a notebook or any thread, as often as you like, and
     without a `__main__` guard. Progress goes to `sys.stdout`, and warnings to `sys.stderr`.
 
-    Your rewards and other functions run in the job's processes. They see the variables of your
-    script and your modules with the values that those have at this call. The script's logging level
-    applies to them too.
+    Your rewards and environments run in forks of your script, as it is at this call. Your other
+    functions are copied, with the variables that they use.
 
     With `recovery.auto_continue_train`, the same call resumes a run that has stopped. Give each new
     run its own `job.dump_folder`.

@@ -75,7 +75,8 @@ def evaluate(
 
     Given a job, it scores the initial model on training prompts, with your script's data, functions
     and variables. Given a run folder, it scores the newest checkpoint on the held-out prompts, with
-    the data, functions and variables that the run has kept. It prints what the command prints.
+    the code and data that the run has kept. If a script has started that run with rewards of its
+    own, pass the job and `step` instead. It prints what the command prints.
 
     Args:
         config_file: The job's TOML file or `None`, as for `run`, or else a run folder.

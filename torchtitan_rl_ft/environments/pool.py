@@ -36,6 +36,7 @@ from torchtitan_rl_ft.host import open_files
 from torchtitan_rl_ft.liveness import clock
 from torchtitan_rl_ft.plugins.controls import Control
 from torchtitan_rl_ft.plugins.failures import Failure
+from torchtitan_rl_ft.plugins.forks.client import advice_on_timeouts
 from torchtitan_rl_ft.plugins.protocols import Prompt, Response
 from torchtitan_rl_ft.plugins.typed_json import split
 from torchtitan_rl_ft.plugins.workers.channel import WorkerTimeout
@@ -323,7 +324,8 @@ class Instance:
             return accepted(answer)
         except WorkerTimeout as e:
             key = "rl.reward_timeout_s" if method == "score" else "environment.timeout_s"
-            raise InstanceLost(Failure(f"{method}: {e} ({key})", timed_out=True)) from e
+            error = f"{method}: {e} ({key}){advice_on_timeouts()}"
+            raise InstanceLost(Failure(error, timed_out=True)) from e
         except WorkerDied as e:
             self._failed = True
             raise InstanceLost.of(method, e, disconnected=answer.get("disconnected", False)) from e

@@ -23,6 +23,7 @@ from torchtitan_rl_ft.environments import boot, template
 from torchtitan_rl_ft.environments.hosting import Answer, Setup
 from torchtitan_rl_ft.exit_codes import Transient, transient_if, was_killed
 from torchtitan_rl_ft.host import process
+from torchtitan_rl_ft.plugins.forks import client
 from torchtitan_rl_ft.plugins.stacks import DUMP_SIGNAL
 from torchtitan_rl_ft.plugins.workers.channel import Channel, WorkerTimeout
 from torchtitan_rl_ft.plugins.workers.process import (
@@ -40,6 +41,8 @@ logger = logging.getLogger(__name__)
 FORK_TIMEOUT_S = 30.0
 LARGE_IMPORT_BYTES = 200 << 20
 
+_Running = tuple[asyncio.subprocess.Process | client.Fork, socket.socket]
+
 
 async def call(
     worker: Worker, method: str, timeout_s: float, /, job: ProcessId | None = None, **arguments: Any
@@ -51,16 +54,18 @@ async def call(
 
 
 class Template:
-    """Started when a worker is needed. Workers do not depend on it once they run."""
+    """Started when a worker is needed. Workers do not depend on it once they run. It is a fork of
+    the job's script, if there is one, unless the user has named an interpreter."""
 
     def __init__(
         self, python: str, run: Path, setup: Setup, timeout_s: float, warn: Callable[[str], None]
     ) -> None:
         """`timeout_s` limits the import. Raises ConfigError."""
         self._python, self._env = _interpreter(python)
+        self._is_fork = client.has_server() and not python
         self._run, self._setup, self._timeout_s = run, setup, timeout_s
         self._warn = functools.lru_cache(warn)  # all workers send the same warnings
-        self._running: tuple[asyncio.subprocess.Process, socket.socket] | None = None
+        self._running: _Running | None = None
         self._loaded: dict[str, Any] | None = None
         self._shares_import = True
         self._forking = asyncio.Lock()
@@ -147,11 +152,18 @@ class Template:
             socket.send_fds(self._running[1], [kind], [theirs.fileno()])
             return await Channel.open(ours, self._warn)
 
-    async def _start(self) -> tuple[asyncio.subprocess.Process, socket.socket]:
+    async def _start(self) -> _Running:
         ours, theirs = socket.socketpair()
         ours.setblocking(False)
         with theirs:
             command = [self._python, "-u", boot.__file__, str(theirs.fileno()), str(self._run)]
+            if self._is_fork:
+                program = client.Program(f"{template.__name__}:serve", {}, command, self._env)
+                try:
+                    return await client.start(program, theirs.fileno()), ours
+                except BaseException:
+                    ours.close()
+                    raise
             child = await asyncio.create_subprocess_exec(
                 *process.bound_to_parent(command),
                 stdin=asyncio.subprocess.DEVNULL,

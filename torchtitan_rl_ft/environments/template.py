@@ -20,6 +20,7 @@ from torchtitan_rl_ft.environments import names, worker
 from torchtitan_rl_ft.environments.hosting import EnvironmentHost
 from torchtitan_rl_ft.host import hangup
 from torchtitan_rl_ft.host.forking.safety import fork_hazard
+from torchtitan_rl_ft.plugins.forks import descriptors, inheritance
 from torchtitan_rl_ft.plugins.stacks import log_stack_on_signals
 from torchtitan_rl_ft.plugins.workers.child import ParentChannel
 
@@ -33,6 +34,7 @@ def serve(control_fd: int) -> None:
     names.take(names.TEMPLATE)
     os.set_inheritable(control_fd, False)
     control, host = socket.socket(fileno=control_fd), EnvironmentHost()
+    before = _descriptors()  # in a fork of a script, `separate` deals with its descriptors
     while True:
         request, fds, *_ = socket.recv_fds(control, 1, 1)
         # Dead workers stay zombies until now, so that the pool can read their exit codes.
@@ -47,7 +49,7 @@ def serve(control_fd: int) -> None:
             if request == LOAD:
                 pool = ParentChannel(fds[0], fds[0])
                 if load := pool.receive():
-                    pool.send(worker.call(host, load) | _after_import({control_fd, *fds}))
+                    pool.send(worker.call(host, load) | _after_import({*before, *fds}))
             elif os.fork() == 0:
                 control.close()
                 _become_worker(host, channel, detach=request == DETACH)
@@ -56,28 +58,22 @@ def serve(control_fd: int) -> None:
 def _after_import(own: set[int]) -> dict[str, Any]:
     gc.collect()
     gc.freeze()  # or each worker's collector would copy all pages
-    shared = [
-        f"{os.readlink(f'/proc/self/fd/{fd}')} is open"
-        for fd, use in _descriptors().items()
-        if use == "other" and fd not in own
-    ]
+    shared = [f"{os.readlink(f'/proc/self/fd/{fd}')} is open" for fd in _descriptors() - own]
     pages = int(Path("/proc/self/statm").read_text().split()[1])
     hazard = shared[0] if shared else fork_hazard()
     return {"hazard": hazard, "bytes": pages * os.sysconf("SC_PAGE_SIZE")}
 
 
-def _descriptors() -> dict[int, str]:
-    """The use of each open descriptor, "read" or "other". Leaves out those that forks can share:
-    devices, the job's log, and files that are only appended to."""
-    found = {}
-    for fd in map(int, os.listdir("/proc/self/fd")):
-        with contextlib.suppress(OSError):  # that of the listing
-            status = os.fstat(fd)
-            mode = fcntl.fcntl(fd, fcntl.F_GETFL) & (os.O_ACCMODE | os.O_APPEND)
-            is_log = mode == os.O_WRONLY | os.O_APPEND or os.path.sameopenfile(fd, 2)
-            if not (is_log or stat.S_ISCHR(status.st_mode)):
-                reads = stat.S_ISREG(status.st_mode) and mode == os.O_RDONLY
-                found[fd] = "read" if reads else "other"
+def _descriptors() -> set[int]:
+    """The open ones that forks cannot use side by side. They can use devices, the job's log, and
+    files that are only read or only appended to."""
+    found = set()
+    for fd, status in descriptors.listing().items():
+        mode = fcntl.fcntl(fd, fcntl.F_GETFL) & (os.O_ACCMODE | os.O_APPEND)
+        is_log = mode == os.O_WRONLY | os.O_APPEND or os.path.sameopenfile(fd, 2)
+        is_read = stat.S_ISREG(status.st_mode) and mode == os.O_RDONLY
+        if not (is_log or is_read or stat.S_ISCHR(status.st_mode)):
+            found.add(fd)
     return found
 
 
@@ -87,11 +83,10 @@ def _become_worker(host: EnvironmentHost, channel: socket.socket, detach: bool) 
             os._exit(0)
         os.setsid()
         atexit._clear()  # what the import has set up belongs to the template
-        for fd, use in _descriptors().items():
-            if use == "read":  # give it a position of its own
-                with open(f"/proc/self/fd/{fd}", "rb", buffering=0) as copy:
-                    copy.seek(os.lseek(fd, 0, os.SEEK_CUR))
-                    os.dup2(copy.fileno(), fd, os.get_inheritable(fd))
+        if inheritance.current:
+            inheritance.current.separate()
+        else:
+            descriptors.reopen_files()
         worker.serve(host, channel)
     except BaseException:
         traceback.print_exc()

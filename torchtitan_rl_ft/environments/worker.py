@@ -25,6 +25,7 @@ from torchtitan_rl_ft.environments.results import BadResult
 from torchtitan_rl_ft.host import process
 from torchtitan_rl_ft.plugins.awaiting import event_loop, log_waiting, wait_readable
 from torchtitan_rl_ft.plugins.failures import always_waits, failure, wrapped
+from torchtitan_rl_ft.plugins.forks import missing
 from torchtitan_rl_ft.plugins.load_errors import may_pass
 from torchtitan_rl_ft.plugins.stacks import logging_stack_on_exit
 from torchtitan_rl_ft.plugins.workers.child import ParentChannel
@@ -54,7 +55,8 @@ def call(host: EnvironmentHost, request: dict[str, Any]) -> dict[str, Any]:
 
 def _call(host: EnvironmentHost, request: dict[str, Any]) -> dict[str, Any]:
     try:
-        return getattr(host, request["method"])(**request["arguments"]) or {}
+        with missing.watching():
+            return getattr(host, request["method"])(**request["arguments"]) or {}
     except (ConfigError, BadResult) as e:
         return {"error": str(e), "blameless": always_waits(e)} | _outlook(request, e)
     except BaseException as e:  # the user's code

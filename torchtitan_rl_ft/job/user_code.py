@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import threading
-from collections.abc import Generator
+from collections.abc import Collection, Generator
 from pathlib import Path
 
 from torchtitan_rl_ft.config.derived.plugin_spec import PluginSpec, reward_specs, split_library
@@ -13,7 +13,7 @@ from torchtitan_rl_ft.config.loading.file_paths import marked_values
 from torchtitan_rl_ft.config.markers import PLUGIN
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.host.stderr import say
-from torchtitan_rl_ft.plugins import history, kept_code, settings
+from torchtitan_rl_ft.plugins import history, kept_code, script_mark
 from torchtitan_rl_ft.plugins.sources import Sources, written_mark
 
 LOOK_EVERY_S = 30.0
@@ -32,6 +32,11 @@ def plugins(job: Resolved) -> dict[str, list[PluginSpec]]:
     return found
 
 
+def specs(job: Resolved, without: Collection[str] = ()) -> list[PluginSpec]:
+    """Those of all keys, `without` some."""
+    return [spec for key, found in plugins(job).items() if key not in without for spec in found]
+
+
 def read(job: Resolved, code: Sources | None = None) -> Sources:
     """All that the job names. Files that `code` has are not read again. Raises OSError."""
     code = code or kept_code.sources()
@@ -39,22 +44,24 @@ def read(job: Resolved, code: Sources | None = None) -> Sources:
     library, name = split_library(job.sections.environment.factory)
     if library == "verifiers":
         modules.append(name.rpartition("/")[2].replace("-", "_"))
-    for specs in (*plugins(job).values(), [PluginSpec(module, "", {}) for module in modules]):
-        for spec in specs:
-            code.add(spec)
+    for spec in (*specs(job), *(PluginSpec(module, "", {}) for module in modules)):
+        code.add(spec)
     return code
 
 
 def keep(job: Resolved, code: Sources | None, inputs: Path, earlier: Path | None) -> None:
     """Store the code in the job's `inputs`, and say what has changed. Raises OSError."""
     code = read(job, code)
+    old = _stored(earlier)
+    if old.named and code.values is not None and old.values in (None, code.values):
+        code.settings = old.settings  # an earlier release has digested them in another way
     code.write(inputs)
-    settings.mark(job.run_folder)
+    script_mark.write(job.run_folder, specs(job))
     changed = changes(earlier, code)
     if changed:
         say(f"this job runs other code than the last one: {listed(changed)}")
-    for key, specs in plugins(job).items():
-        used = {path for spec in specs for path in code.imported[code.add(spec)]}
+    for key, named in plugins(job).items():
+        used = {path for spec in named for path in code.imported[code.add(spec)]}
         if key.startswith(("rl.reward", "rl.filter", "environment.")) and used & {*changed}:
             # Its fingerprint covers only the files that the keys name.
             history.forget(job.run_folder.plugin_history)
@@ -82,9 +89,7 @@ def reporting_edits(inputs: Path | None) -> Generator[None]:
 def changes(earlier: Path | None, code: Sources) -> list[str]:
     """The files, objects and settings that differ from a job's inputs. A moved file does not, nor
     one that the job wrote itself."""
-    old = Sources()
-    with contextlib.suppress(ValueError, TypeError):  # a damaged record must not prevent a resume
-        old = Sources.load(earlier)
+    old = _stored(earlier)
     if earlier is None or not old.named:
         return []
     now = Sources(files=dict(code.files))
@@ -92,7 +97,16 @@ def changes(earlier: Path | None, code: Sources) -> list[str]:
     imported = {path for paths in code.imported.values() for path in paths}
     edited += [path for path in imported if code.files[path] not in old.files.values()]
     edited += [name for name, stub in code.stubs.items() if old.stubs.get(name, stub) != stub]
-    values = [name for name, v in code.variables.items() if old.variables.get(name, v) != v]
-    if code.named and not values and {*code.settings.values()} != {*old.settings.values()}:
-        values = ["the script's settings"]
-    return sorted({path for path in edited if not written_mark(path, earlier).exists()}) + values
+    values = set[str]()
+    if old.values is not None and code.values is not None:
+        for key in old.named.keys() & code.named.keys():
+            differing = old.values.get(key, {}).items() ^ code.values.get(key, {}).items()
+            values.update(name for name, _ in differing)
+    unwritten = {path for path in edited if not written_mark(path, earlier).exists()}
+    return [*sorted(unwritten), *sorted(values)]
+
+
+def _stored(inputs: Path | None) -> Sources:
+    with contextlib.suppress(ValueError, TypeError):  # a damaged record must not prevent a resume
+        return Sources.load(inputs)
+    return Sources()

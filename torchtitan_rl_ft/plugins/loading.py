@@ -38,6 +38,9 @@ def find(key: str, spec: str, also: tuple[type, ...] = ()) -> Any:
         _prepare_imports()
         with settings.applied(where, parsed.key):
             return objects.find(where, parsed.name)
+    if copy := objects.copy_name(parsed.location, parsed.name):
+        _prepare_imports()
+        return objects.find(where, copy)
     module = import_module(where, parsed.location)
     found = getattr(module, parsed.name, None)
     if found is None:
@@ -76,13 +79,14 @@ def fingerprint(specs: Sequence[str]) -> str:
     return digest.hexdigest()
 
 
-def code_of(spec: PluginSpec, code: Sources) -> list[bytes]:
+def code_of(spec: PluginSpec, code: Sources, settings: bool = True) -> list[bytes]:
     """The source of a plug-in, wherever it is stored, and of the neighbours that a file imports.
-    Then a comment that stands for the script's settings, if there are any."""
+    Then a comment that stands for the script's `settings`, if there are any."""
     if is_built_in(spec):
         return [spec.location.encode()]
     own = [code.files[path] for path in code.named[code.add(spec)]] or [source_of(spec)]
-    return [*own, f"# {code.settings[spec.key]}".encode()] if spec.key in code.settings else own
+    digest = settings and code.settings.get(spec.key)
+    return [*own, f"# {digest}".encode()] if digest else own
 
 
 def is_built_in(spec: PluginSpec) -> bool:
@@ -119,6 +123,8 @@ def _prepare_imports() -> None:
 def import_module(where: str, location: str) -> ModuleType:
     """Import a module or a Python file. `where` is for messages. Raises ConfigError."""
     _prepare_imports()
+    if module := objects.scripts_module(location):
+        return module
     with settings.applied(where, location):
         try:
             if not location.endswith(".py"):

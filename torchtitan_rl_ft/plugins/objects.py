@@ -1,8 +1,8 @@
 """Loads the objects that a script has passed to `run`. Their specs are `__main__:NAME`.
 
-`api/script_objects.py` writes their folder: a pickle for each kind of process, the files of
-settings.py, and an index. An environment's interpreter imports this module, so it must work on
-Python 3.10 without libraries.
+A fork of the script has them already. For other processes, `api/script_objects.py` writes a folder
+with a pickle for each kind of process, and an index. An environment's interpreter imports this
+module, so it must work on Python 3.10 without libraries.
 """
 
 from __future__ import annotations
@@ -15,8 +15,9 @@ import os
 import pickle
 import shutil
 import sys
-from importlib.util import find_spec
+from importlib import import_module, util
 from pathlib import Path
+from types import ModuleType
 from typing import Any
 
 from torchtitan_rl_ft.config.errors import ConfigError
@@ -29,25 +30,32 @@ SCRIPT_ENV = "TORCHTITAN_RL_FT_SCRIPT_OBJECTS"  # where they are until the job h
 EARLIER_ENV = "TORCHTITAN_RL_FT_EARLIER_OBJECTS"  # the same for a job without a script
 FOLDER = "objects"
 INDEX = "index.json"
-CHANGES = "settings-"  # begins the names of the pickles for settings.py
+UNCOPIED = "__uncopied__"  # in the copy of a module, the names of the variables that it lacks
+
+# Only in the runs of release 0.5.0, see settings.py.
+CHANGES = "settings-"  # begins the names of the pickles with a script's settings
 PLACE, SECRET = "place", "secret"  # the kinds of value that a pickle only refers to
 
 MISSING = (
-    "this is an object of the script that started the run, and the run folder has no copy of it "
-    "(a mirror holds no code). Run that script again, or name a function as file.py:name"
+    "this is an object of the script that started the run, and the run folder has no copy of it. "
+    "Run that script again, or name a function as file.py:name"
 )
 REMEDY = (
-    "Create it on first use, in a function with @functools.cache, or move your code to a file and "
-    "name it as file.py:name"
+    "Create it on first use, in a function with @functools.cache, or name your code as "
+    "file.py:name, in files that the script does not import"
 )
+
+passed: dict[str, Any] | None = None
+"""In a fork of the script, its objects by name."""
 
 _entered: list[str] = []  # the variables that are being unpickled, innermost last
 
 
 def use_those_of(run: RunFolder) -> None:
-    """Without a script, this process and its children use the objects of the run's last job."""
+    """Without a script, this process and its children use the objects of the run's last job, if
+    that had an earlier release. Today's serve only the job that the script has started."""
     inputs = run.latest_inputs()
-    if inputs and os.path.isdir(inputs / FOLDER):
+    if inputs and (found := _index_in(inputs / FOLDER)) and "values" not in found:
         os.environ[EARLIER_ENV] = str(inputs / FOLDER)
 
 
@@ -55,7 +63,8 @@ def keep(inputs: Path) -> None:
     """Copy the objects, if there are any, into the `inputs` of a new job. Raises OSError."""
     if folder := _folder():
         (inputs / FOLDER).mkdir()
-        for file in folder.iterdir():  # copytree sets attributes, which some mounts refuse
+        for file in filter(Path.is_file, folder.iterdir()):  # not the fork server's socket
+            # copytree would set attributes, which some mounts refuse.
             shutil.copyfile(file, inputs / FOLDER / file.name)
         earlier = sorted(glob(inputs.parent, f"job-*/{FOLDER}"), key=lambda p: (len(str(p)), p))
         for old in earlier[:-1]:  # a pickle may hold a whole model
@@ -81,10 +90,23 @@ def import_folders() -> list[str]:
 
 def find(where: str, name: str) -> Any:
     """`where` is for messages. Raises ConfigError."""
+    if passed is not None and name in passed:
+        return passed[name]
     if name not in (files := index().get("files", ())):
         raise ConfigError(f"{where}: {MISSING}")
     _require_scripts_python(where)
     return read(where, files[name])[name]
+
+
+def copy_name(location: str, name: str) -> str:
+    """For `find`, if this process gets a copy of a plug-in that is named as text. Else empty."""
+    return index().get("copies", {}).get(f"{location}:{name}", "") if passed is None else ""
+
+
+def scripts_module(location: str) -> ModuleType | None:
+    """In a fork of the script, the module of a plug-in, if the script has imported it."""
+    name = None if passed is None else index().get("modules", {}).get(location)
+    return sys.modules[name] if name else None
 
 
 def read(where: str, name: str) -> dict[Any, Any]:
@@ -107,7 +129,7 @@ def search_script_folders() -> None:
 
 
 def _require_scripts_python(where: str) -> None:
-    if (python := index()["python"]) != sys.implementation.cache_tag or not find_spec(
+    if (python := index()["python"]) != sys.implementation.cache_tag or not util.find_spec(
         "cloudpickle"
     ):
         raise ConfigError(
@@ -150,7 +172,10 @@ def _folder() -> Path | None:
 
 def index() -> dict[str, Any]:
     """Empty if it is missing or damaged."""
-    folder = _folder()
+    return _index_in(_folder())
+
+
+def _index_in(folder: Path | None) -> dict[str, Any]:
     try:
         return json.loads((folder / INDEX).read_bytes()) if folder else {}
     except (FileNotFoundError, ValueError):
@@ -171,3 +196,35 @@ def leave(_: None, value: Any) -> Any:
 
 def cached(function: Any, parameters: dict[str, Any]) -> Any:
     return functools.lru_cache(**parameters)(function)
+
+
+def register(function: Any, registry: dict[type, Any]) -> None:
+    for kind, implementation in registry.items():
+        function.register(kind, implementation)
+
+
+@functools.cache
+def module(name: str, file: str, path: tuple[str, ...] | None, package: object) -> ModuleType:
+    """The copy of one of the script's modules, which imports find from now on. The pickle then adds
+    the variables that its code names. For other code, the rest comes from an ordinary import."""
+    parent, _, child = name.rpartition(".")
+    uncopied_parent = import_module(parent) if parent and package is None else None
+    imported = [sys.modules[name]] if name in sys.modules else []
+    spec = util.spec_from_file_location(
+        name, file, submodule_search_locations=None if path is None else list(path)
+    )
+    assert spec is not None and spec.loader is not None
+    copy, execute = util.module_from_spec(spec), spec.loader.exec_module
+
+    def rest(attribute: str) -> Any:
+        if attribute not in vars(copy).get(UNCOPIED, ()):
+            raise AttributeError(f"module {name!r} has no attribute {attribute!r}")
+        if not imported:
+            imported.append(util.module_from_spec(spec))
+            execute(imported[0])
+        return getattr(imported[0], attribute)
+
+    vars(copy)["__getattr__"], sys.modules[name] = rest, copy
+    if uncopied_parent:
+        setattr(uncopied_parent, child, copy)
+    return copy

@@ -1,8 +1,7 @@
-"""Gives a plug-in's process what the script had set when it called `run`: the variables of the
-user's modules, the arguments, the environment and the logging levels.
+"""Reads the settings that release 0.5.0 stored for a script's run, so that a command can resume it:
+the variables of the user's modules, the arguments, the environment and the logging levels.
 
-`api/script_settings.py` writes them beside the script's objects. An environment's interpreter
-imports this module, so it must work on Python 3.10 without libraries.
+An environment's interpreter imports this module, so it must work on Python 3.10 without libraries.
 """
 
 from __future__ import annotations
@@ -10,6 +9,7 @@ from __future__ import annotations
 import argparse
 import contextlib
 import functools
+import hashlib
 import importlib
 import importlib.util
 import json
@@ -21,12 +21,9 @@ from types import ModuleType
 from typing import Any
 
 from torchtitan_rl_ft.config.errors import ConfigError, listed
-from torchtitan_rl_ft.files import write_atomic
 from torchtitan_rl_ft.plugins import objects, places
 from torchtitan_rl_ft.plugins.load_errors import load_error
-from torchtitan_rl_ft.run_folder import RunFolder
 
-MARK = "script_settings.json"
 LOG_FORMAT = "%(asctime)s %(levelname)s %(name)s: %(message)s"
 CALLED: places.Path = ()  # in a file of changes, the key of the cached results to compute first
 
@@ -35,44 +32,23 @@ _replaced: list[tuple[Any, places.Step, Any]] = []  # each change's owner, place
 
 
 def digest_of(plugin: str) -> str:
-    """Of the settings that a plug-in reads. Empty if the script has set none."""
+    """Of the settings that a plug-in reads, in any release. Empty if the script has set none."""
+    if values := objects.index().get("values", {}).get(plugin):
+        return hashlib.sha256(json.dumps(values, sort_keys=True).encode()).hexdigest()
     return _group_of(plugin).get("digest", "")
+
+
+def are_stored() -> bool:
+    return bool(_stored())
 
 
 def kept_names() -> list[str]:
     """The variables that a command takes from the run's script, which is not running."""
-    return [] if os.getenv(objects.SCRIPT_ENV) else _stored().get("names", [])
-
-
-def digests_by_name() -> dict[str, str]:
-    """Of each variable that the plug-ins read, also if the script has not changed it."""
-    return _stored().get("values", {})
-
-
-def mark(run: RunFolder) -> None:
-    """Note whether the run needs its script's settings. A mirror has only this note. Raises
-    OSError."""
-    if any(group["digest"] for group in _stored().get("groups", ())):
-        write_atomic(run.path / MARK, json.dumps({"names": _stored()["names"]}).encode())
-    elif os.getenv(objects.SCRIPT_ENV):
-        (run.path / MARK).unlink(missing_ok=True)
-
-
-def missing_from(run: RunFolder) -> str:
-    """The problem, if the run needs settings that are not here. Otherwise empty."""
-    if _stored() or not os.path.exists(run.path / MARK):
-        return ""
-    return (
-        f"the script that started the run in {run.path} had settings for its plug-ins, and the run "
-        "folder has no copy of them (a mirror holds none). Run that script again. To use the "
-        f"values in your files instead, delete {run.path / MARK}"
-    )
+    return _stored().get("names", [])
 
 
 def restore_environment(warn: Callable[[str], None]) -> None:
     """For a command that uses the settings of a script, which is not running."""
-    if os.getenv(objects.SCRIPT_ENV):
-        return
     stored = _stored()
     os.environ.update(stored.get("environment", {}))
     if missing := [name for name in stored.get("unkept", ()) if name not in os.environ]:

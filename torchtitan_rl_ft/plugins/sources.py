@@ -72,8 +72,8 @@ class Sources:
     settings: dict[str, str] = field(default_factory=dict)
     """By plug-in, if a script has set something for it: the digest of those settings."""
 
-    variables: dict[str, str] = field(default_factory=dict)
-    """The digest of each variable that the plug-ins of a script read."""
+    values: dict[str, dict[str, str]] | None = None
+    """By plug-in: the digest of each such setting. None if an earlier release has stored them."""
 
     modules: dict[str, str] = field(default_factory=dict)
     """The folder of each top-level module that the job's own search path has."""
@@ -86,7 +86,9 @@ class Sources:
         """Those of a job, if any. Raises OSError, and ValueError or TypeError for damage."""
         if inputs is None:
             return cls()
-        stored = cls(**json.loads(read_if_exists(inputs / INDEX) or "{}"))
+        fields = dict(json.loads(read_if_exists(inputs / INDEX) or "{}"))
+        fields.pop("variables", None)  # of release 0.5.0
+        stored = cls(**fields)
         copies = filter(Path.is_file, glob(inputs / FOLDER, "**/*.py"))  # also those kept later
         paths = {*stored.files, *(f"/{copy.relative_to(inputs / FOLDER)}" for copy in copies)}
         stored.files = {path: read_if_exists(copy_of(path, inputs)) or b"" for path in paths}
@@ -111,7 +113,9 @@ class Sources:
                 self.stubs[key] = objects.source_of(spec.name).decode()
             if digest := script_settings.digest_of(key):
                 self.settings[key] = digest
-            self.variables = script_settings.digests_by_name()
+            self.values = (
+                None if script_settings.are_stored() else objects.index().get("values", {})
+            )
         return key
 
     def digest_of_rest(self, specs: Iterable[PluginSpec]) -> str:

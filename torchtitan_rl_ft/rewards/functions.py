@@ -17,6 +17,7 @@ from torchtitan_rl_ft.host import open_files
 from torchtitan_rl_ft.images.packs import ImageLost
 from torchtitan_rl_ft.liveness import clock
 from torchtitan_rl_ft.plugins.failures import Failure
+from torchtitan_rl_ft.plugins.forks.client import advice_on_timeouts
 from torchtitan_rl_ft.plugins.protocols import PluginContext, Prompt, Response
 from torchtitan_rl_ft.plugins.workers.channel import WorkerTimeout
 from torchtitan_rl_ft.plugins.workers.process import WorkerDied, WorkerRefused
@@ -135,7 +136,8 @@ class PluginWorkers:
         except WorkerTimeout:
             limit_s = questions[len(answers)].timeout_s
             failure = Failure(
-                f"timed out after {limit_s:g} s (rl.reward_timeout_s)", timed_out=True
+                f"timed out after {limit_s:g} s (rl.reward_timeout_s){advice_on_timeouts()}",
+                timed_out=True,
             )
         except WorkerRefused as e:
             failure = e.failure

@@ -26,6 +26,7 @@ from torchtitan_rl_ft.host import hangup
 from torchtitan_rl_ft.plugins import loading
 from torchtitan_rl_ft.plugins.awaiting import awaited, event_loop
 from torchtitan_rl_ft.plugins.failures import always_waits, failure
+from torchtitan_rl_ft.plugins.forks import missing
 from torchtitan_rl_ft.plugins.protocols import PluginContext, Prompt, Response
 from torchtitan_rl_ft.plugins.stacks import log_stack_on_signals, logging_stack_on_exit
 from torchtitan_rl_ft.plugins.workers.overlap import OverlappingCalls
@@ -160,7 +161,7 @@ def _answer(
     ticket = Ticket(**ticket_fields) if ticket_fields else None
     worker = workers[request.pop("spec")]
     try:
-        with holding(ticket):
+        with holding(ticket), missing.watching():
             answer = worker.start(request)
     except (Exception, SystemExit) as e:  # The user's code may raise anything.
         answer = failure(e)
@@ -172,7 +173,7 @@ def _answer(
 async def _finish(pending: Awaitable[dict[str, Any]], ticket: Ticket | None) -> dict[str, Any]:
     """Wait for an `async` reward, and complete its answer as `_answer` does for other rewards."""
     try:
-        with holding(ticket):
+        with holding(ticket), missing.watching():
             answer = await pending
     except (Exception, SystemExit, asyncio.CancelledError) as e:
         # Even `sys.exit()` fails only this call, because other calls may share the event loop.
@@ -246,13 +247,21 @@ def serve(
                 stack.callback(worker.close)
 
 
-def main() -> None:
-    """Run a worker. The last command-line argument has the arguments of `serve` as JSON."""
+def main(setup: dict[str, Any]) -> None:
+    """Run a worker. `setup` has the arguments of `serve`."""
     hangup.unblock_for_users_code()
     log_stack_on_signals()
     with logging_stack_on_exit():
-        serve(**json.loads(sys.argv.pop()))
+        serve(**setup)
+
+
+def in_fork(channel: int, **setup: Any) -> None:
+    """Run a worker in a fork of the job's script."""
+    os.dup2(channel, 0)
+    os.dup2(channel, 1)
+    os.close(channel)
+    main(setup)
 
 
 if __name__ == "__main__":
-    main()
+    main(json.loads(sys.argv.pop()))

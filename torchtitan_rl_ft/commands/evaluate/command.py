@@ -28,11 +28,14 @@ from torchtitan_rl_ft.host import caller, gpus
 from torchtitan_rl_ft.host.local_folder import private_folder
 from torchtitan_rl_ft.host.stderr import say
 from torchtitan_rl_ft.host.unread_output import ignore_broken_pipe
+from torchtitan_rl_ft.job import user_code
 from torchtitan_rl_ft.models.hf_config import ModelConfigError
-from torchtitan_rl_ft.plugins import settings
+from torchtitan_rl_ft.plugins import script_mark
 from torchtitan_rl_ft.reports.liveness import is_running
 from torchtitan_rl_ft.rollout.evaluation.series import stored_figures
 from torchtitan_rl_ft.run_folder import RunFolder
+
+_FOR_TRAINING = ("rl.loss_function", "rl.advantage_function", "rl.filter")
 
 
 def read_run(folder: RunFolder, overrides: Sequence[Override]) -> Resolved:
@@ -46,13 +49,14 @@ def read_run(folder: RunFolder, overrides: Sequence[Override]) -> Resolved:
     if {"job.dump_folder", "job.config_file"} & {o.path for o in overrides}:
         raise ConfigError("a run folder cannot be combined with a file or --job.dump_folder")
     os.environ.update(folder.inputs_env())
-    if problem := settings.missing_from(folder):
-        raise ConfigError(problem)
     run = Resolved.read(folder.path)
     if run.sections.data.chat_template:
         kept = metadata_folder(run) / "chat_template.jinja"
         run = run.with_choice("data.chat_template", str(kept), "the run's copy")
-    return run.with_overrides(overrides)
+    run = run.with_overrides(overrides)
+    if problem := script_mark.problem(folder, user_code.specs(run, without=_FOR_TRAINING)):
+        raise ConfigError(problem)
+    return run
 
 
 def main(

@@ -14,7 +14,7 @@ _THREAD_EXIT_S = 0.1
 
 def fork_hazard() -> str | None:
     """Why a fork of this process would not work, or None."""
-    if _cuda_initialized():
+    if cuda_initialized():
         return "the CUDA driver is initialized"
     if _other_threads():
         # Libraries that are prepared for forks, such as OpenBLAS, stop their threads before one.
@@ -27,7 +27,7 @@ def fork_hazard() -> str | None:
     return None
 
 
-def _cuda_initialized() -> bool:
+def cuda_initialized() -> bool:
     """Asks the driver, because torch only knows about its own calls."""
     try:
         driver = ctypes.CDLL(CUDA_DRIVER, mode=os.RTLD_NOLOAD)

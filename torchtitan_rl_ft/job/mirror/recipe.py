@@ -47,10 +47,14 @@ class Recipe(msgspec.Struct):
     imported: dict[str, str] = {}
     """The same for the user's other files that they import."""
 
+    settings: dict[str, str] | None = None
+    """The same for what a script has set in those files, or "" if that is not known. Release 0.5.0
+    has none, and includes them in `code`."""
+
     @classmethod
     def of(cls, job: Resolved, sources: Sources | None = None) -> Recipe:
         """Without `sources`, the code is read from the user's files."""
-        recipe = cls()
+        recipe, settings = cls(), {}
         for key in filter(_shapes_learning, load_schema().all_keys()):
             value = job.origins[key.path].lowered_from or job.get(key.path)
             if key.path == decay.RATIO and job.origins[key.path].source is Source.CHOSEN:
@@ -65,17 +69,27 @@ class Recipe(msgspec.Struct):
         recipe.chosen.append("rollout.groups")  # a teacher or a judge, but not the layout
         sources = sources or Sources()
         for path, specs in user_code.plugins(job).items():
-            code = [code_of(spec, sources) for spec in specs]
+            code = [code_of(spec, sources, settings=False) for spec in specs]
+            if any(spec.key in sources.settings for spec in specs):
+                values = sources.values and [sources.values.get(spec.key) for spec in specs]
+                settings[path] = xxh32_hexdigest(repr(values).encode()) if values else ""
             if all(own for own, *_ in code):  # another check reports a missing file
                 recipe.code[path] = xxh32_hexdigest(repr(code).encode())
                 if rest := sources.digest_of_rest(specs):
                     recipe.imported[path] = rest[:8]
+        recipe.settings = settings
         return recipe
 
     def differences(self, other: Recipe) -> list[str]:
         keys = {*self.chosen, *other.chosen} & self.hashes.keys() & other.hashes.keys()
         values = {key for key in keys if self.hashes[key] != other.hashes[key]}
         edited = {key for key, code in self.code.items() if other.code.get(key, code) != code}
+        ours, theirs = self.settings or {}, other.settings or {}
+        if None in (self.settings, other.settings):
+            edited -= {*ours, *theirs}
+        edited |= {
+            k for k, digest in ours.items() if digest and theirs.get(k, "") not in ("", digest)
+        }
         edited |= {k for k, code in self.imported.items() if other.imported.get(k, code) != code}
         return [*sorted(values), *(f"the code of {key}" for key in sorted(edited - values))]
 

@@ -22,7 +22,7 @@ from torchtitan_rl_ft.journal.stored_run import FILE_NAME
 from torchtitan_rl_ft.liveness import error_record
 from torchtitan_rl_ft.models.hub import RECORD_FILE
 from torchtitan_rl_ft.planning import memory_changes
-from torchtitan_rl_ft.plugins import settings
+from torchtitan_rl_ft.plugins import script_mark
 from torchtitan_rl_ft.rollout.evaluation import series
 from torchtitan_rl_ft.run_folder import RunFolder
 from torchtitan_rl_ft.serving.policy.versions import VERSIONS_FILE, VersionStore
@@ -42,7 +42,7 @@ def files_to_copy(
     pinned = glob(run.path, f"frozen_models/[!.]*/{RECORD_FILE}")  # the hub has their weights
     paths = [
         *(run.resolved_config, run.path / run_date.FILE, run.path / series.FILE),
-        run.path / settings.MARK,
+        run.path / script_mark.FILE,
         *(run.path / error_record.FILE, *glob(run.path, f"{memory_changes.FOLDER}/**/*.json")),
         *(run.model, converted_folder(job), metadata_folder(job)),
         *(run.journal / name for name in (FILE_NAME, f"{FILE_NAME}-wal", "resume.json")),

@@ -7,7 +7,7 @@ import contextlib
 import itertools
 import time
 from collections.abc import Callable, Collection, Coroutine, Mapping
-from typing import Any
+from typing import Any, Protocol
 
 from torchtitan_rl_ft.concurrency.tasks import in_background
 from torchtitan_rl_ft.exit_codes import transient_if, was_killed
@@ -58,15 +58,19 @@ class StackLog:
                 await process.stop_alone(worker, EXIT_GRACE_S / 4, DUMP_SIGNAL)
 
 
+class Child(Protocol):
+    async def wait(self) -> int | None: ...
+
+
 class Worker:
-    """The process `pid`, which leads a Unix session. If asyncio reaps it, pass it as `child`."""
+    """The process `pid`, which leads a Unix session. Pass `child` if that has its return code."""
 
     def __init__(
         self,
         channel: Channel,
         pid: int,
         stacks: StackLog,
-        child: asyncio.subprocess.Process | None = None,
+        child: Child | None = None,
     ) -> None:
         """Raises ProcessLookupError."""
         self._channel, self.id, self._stacks = channel, ProcessId.of(pid), stacks

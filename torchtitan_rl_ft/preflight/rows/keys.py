@@ -10,7 +10,8 @@ from torchtitan_rl_ft.config.errors import listed
 from torchtitan_rl_ft.config.loading.file_paths import marked_values
 from torchtitan_rl_ft.config.markers import PLUGIN
 from torchtitan_rl_ft.config.urls import refuse_urls
-from torchtitan_rl_ft.plugins import objects, settings
+from torchtitan_rl_ft.job import user_code
+from torchtitan_rl_ft.plugins import objects, script_mark, settings
 from torchtitan_rl_ft.preflight import checks
 from torchtitan_rl_ft.preflight.findings import Finding, fact, refusal, warning
 from torchtitan_rl_ft.preflight.start import Command, Start
@@ -21,9 +22,9 @@ def urls(start: Start) -> None:
 
 
 def script_objects(start: Start) -> Iterator[Finding]:
-    """A job that no script has started takes its objects and settings from the run folder."""
+    """Without its script, a run is refused, unless an earlier release has stored what it needs."""
     if start.command in Command.RUN | Command.ROLE:
-        if problem := settings.missing_from(start.job.run_folder):
+        if problem := script_mark.problem(start.job.run_folder, user_code.specs(start.job)):
             yield refusal(problem)
             return
         settings.restore_environment(start.warnings.add)

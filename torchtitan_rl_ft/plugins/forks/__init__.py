@@ -1,0 +1,14 @@
+"""Runs a script's rewards and environments in forks of the script, as it was at its call of `run`.
+
+    script --fork--> fork server --fork--> reward worker, or environment's template
+       |                  ^                     ^
+       +--> supervisor --> rollout (client.py) -+
+
+server.py       never runs the user's code, so each of its forks begins with the same state
+client.py       asks the server for a fork, from any process of the job
+inheritance.py  decides what a fork keeps of the script, and what it replaces
+descriptors.py  does that for open files, sockets and pipes
+missing.py      fails a call that has used something that a fork lacks
+
+Rollout always runs on the supervisor's host, which is the script's.
+"""
