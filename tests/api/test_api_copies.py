@@ -182,6 +182,16 @@ def test_named_plugins_get_the_modules_that_the_script_has_imported(project):
     assert found == {"loss": 5, "keep": 1, "ranks": 5, "source": False}
 
 
+@pytest.mark.parametrize("loss", ["task.loss", "lambda: task.loss()", "own"])
+def test_a_file_that_only_the_copy_imports_gets_the_scripts_modules(project, loss):
+    function = "def {}():\n import late\n return late.DOUBLE"
+    late = "from options import LIMIT\nDOUBLE = 2 * LIMIT"
+    project.write(options="LIMIT = 1", late=late, task=function.format("loss"))
+    script = f"import options, task\noptions.LIMIT = 5\nsend({{'rl.loss_function': {loss}}})"
+    project.script(SEND, function.format("own"), script)
+    assert results(project) == [10]
+
+
 def test_other_code_of_the_role_gets_the_rest_of_a_copied_module(project):
     task = "import threading\nLIMIT, LOCK = 1, threading.Lock()\ndef loss(): return LIMIT"
     project.write(task=task)

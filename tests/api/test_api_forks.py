@@ -128,6 +128,21 @@ def test_each_kind_of_state_gives_the_scripts_own_result(project):
     assert found == own and len(own) == 14 and own["library_state"] == 0.333
 
 
+def test_an_async_client_that_a_notebook_has_used_connects_again(project):
+    script = """
+        import asyncio, httpx
+        client = httpx.AsyncClient(base_url=URL, trust_env=False)
+        async def asked(prompt, response):
+            return int((await client.get("/4")).text)
+        async def cell():
+            await asked(None, None)
+            scores(asked)
+            assert await asked(None, None) == 4
+        asyncio.run(cell())
+    """
+    assert project.script(ECHO, script) == {"asked": 4}
+
+
 GRADERS = """
 import functools
 @functools.singledispatch

@@ -13,6 +13,7 @@ from job_run import COMMAND, SUPERVISOR, Job
 from support.tool_models import save_tool_model
 
 from torchtitan_rl_ft.events.log import Kind
+from torchtitan_rl_ft.run_folder import RunFolder
 
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(600)]
 
@@ -199,6 +200,8 @@ keys = {"job.dump_folder": "run", "training.steps": 2, "rollout.engines": 1, "rl
 rows = [{"prompt": f"{n}>", "weight": n} for n in range(10, 90)]
 keys |= {"data.path": rows, "fault_tolerance.replica_groups": 1, "data.apply_chat_template": False}
 assert torchtitan_rl_ft.run("rl_ft_debug.toml", keys).ok
+options = {"step": 2, "split": "held-out", "samples": 1, "out": "scored"}
+assert torchtitan_rl_ft.evaluate("rl_ft_debug.toml", keys, **options)["temperature"] == 0
 """
 
 
@@ -206,6 +209,5 @@ def test_the_run_of_a_script_with_its_own_objects(tmp_path):
     with Job(tmp_path / "run") as script:
         script.spawn(SUPERVISOR, sys.executable, "-c", SCRIPT, XDG_CACHE_HOME=f"{tmp_path}/cache")
         assert script.end() == 0, script.story()
-    with evaluating(tmp_path / "a", script.folder.path, "--samples=1", "--json") as job:
-        assert figures_of(job)["temperature"] == 0
-    assert answers(job.folder.latest_evaluation) == answers(script.folder.latest_evaluation)
+    scored = RunFolder(tmp_path / "scored")
+    assert answers(scored.latest_evaluation) == answers(script.folder.latest_evaluation)

@@ -47,6 +47,12 @@ class Copier(Pickler):
         self._whole: set[str] = set()  # those whose functions call `globals` or `eval`
         self._labels = ["it"]  # of the variables that are being pickled, innermost last
 
+    def include(self, modules: Collection[str], words: Collection[str]) -> None:
+        """Also copy the variables with these names, for code that the job will import."""
+        self._words.update(words)
+        for name in modules:
+            self._copied.setdefault(name, set())
+
     def write(self, named: dict[str, Any]) -> None:
         """Write a file for plugins/objects.py. Raises PicklingError, which names the variable."""
         variables = {name: Variable(name, value) for name, value in named.items()}

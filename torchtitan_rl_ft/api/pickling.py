@@ -19,6 +19,7 @@ from typing_extensions import override
 
 from torchtitan_rl_ft.config.derived.plugin_spec import SCRIPT
 from torchtitan_rl_ft.plugins import objects, settings
+from torchtitan_rl_ft.plugins.failures import shown_name
 from torchtitan_rl_ft.plugins.sources import is_users
 
 CACHED = type(functools.cache(len))
@@ -83,7 +84,7 @@ class Pickler(cloudpickle.Pickler):
         reduced = super().reducer_override(obj)
         by_value = isinstance(obj, FunctionType) and reduced is not NotImplemented
         if by_value and obj.__code__ is _DISPATCH:  # it holds weak references
-            registry = dict(obj.registry)
+            registry = dict(vars(obj)["registry"])
             make = functools.singledispatch, (registry[object],)
             return *make, registry, None, None, objects.register
         return self._function(obj, reduced) if by_value else reduced
@@ -122,10 +123,7 @@ class Pickler(cloudpickle.Pickler):
 
     def _located(self, code: CodeType) -> CodeType:
         """Keep the source for tracebacks, and name a notebook's cell as the notebook does."""
-        name = code.co_filename
-        shell = sys.modules["IPython"].get_ipython() if "IPython" in sys.modules else None
-        if shell and hasattr(shell.compile, "format_code_name"):  # since IPython 8
-            name = " ".join(shell.compile.format_code_name(name) or [name])
+        name = shown_name(code.co_filename)
         self._sources[name] = linecache.getlines(code.co_filename)
         inner = (self._located(c) if isinstance(c, CodeType) else c for c in code.co_consts)
         return code.replace(co_filename=name, co_consts=tuple(inner))

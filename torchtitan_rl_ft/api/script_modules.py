@@ -58,6 +58,14 @@ class ScriptModules:
         """The names of those that the script has imported."""
         return sorted(name for name in self.own if self._files[name] in files)
 
+    def for_late_imports(self, specs: Iterable[PluginSpec]) -> tuple[list[str], set[str]]:
+        """The imported modules that plug-ins reach, and the words in those of their files that the
+        script has not imported. A function that imports such a file needs those variables too."""
+        files = self.reached(specs)
+        late = {path: files[path] for path in files.keys() - self._files.values()}
+        words = {word for code in _compiled(late) for word in words_of(code)}
+        return self.among(files) if late else [], words
+
     def values(self, spec: PluginSpec, passed: contents.Contents | None) -> dict[str, str]:
         """The digest of each variable that both the script and a plug-in's functions name. Others,
         such as a module's start time, would look like an edit at each resume."""
@@ -66,7 +74,10 @@ class ScriptModules:
         modules = self.own & (passed.modules if passed else {self.of(spec)})
         specs = [PluginSpec(name if "." in name else self._files[name], "", {}) for name in modules]
         files = self.reached(specs if passed else [spec, *specs])
-        code = [*(passed.code if passed else ()), *_functions(files)]
+        functions = [
+            c for top in _compiled(files) for c in top.co_consts if isinstance(c, CodeType)
+        ]
+        code = [*(passed.code if passed else ()), *functions]
         read = {word for each in code for word in words_of(each)}
         named = read & {*re.findall(r"\w+", self._script)}
         found = {}
@@ -107,11 +118,10 @@ def _digests(values: dict[str, Any]) -> Iterator[tuple[str, str]]:
             yield name, contents.of_uncopied(name, value).digest
 
 
-def _functions(files: dict[str, bytes]) -> Iterator[CodeType]:
+def _compiled(files: dict[str, bytes]) -> Iterator[CodeType]:
     for path, source in files.items():
         with contextlib.suppress(SyntaxError, ValueError):  # loading the plug-in reports it
-            module = compile(source, path, "exec", dont_inherit=True)
-            yield from (each for each in module.co_consts if isinstance(each, CodeType))
+            yield compile(source, path, "exec", dont_inherit=True)
 
 
 def _quoted(text: str) -> set[str]:

@@ -39,6 +39,7 @@ Plugins = list[tuple[str, PluginSpec]]
 """Each with its key."""
 
 _REWARD = "rl.reward"
+_PROCESSES = {"rl.loss_function": "trainer"}
 _OFF_THE_GPU = (
     "A fork of the script cannot use that. Load it on first use, in a function with "
     "@functools.cache, and keep the script off the GPU"
@@ -88,12 +89,7 @@ class ScriptObjects:
             self._store(Path(folder), plugins, elsewhere)
             yield folder, server
 
-    def _store(
-        self,
-        folder: Path,
-        plugins: Plugins,
-        elsewhere: EnvironmentSection | None,
-    ) -> None:
+    def _store(self, folder: Path, plugins: Plugins, elsewhere: EnvironmentSection | None) -> None:
         """`elsewhere` is an environment that has its own interpreter, and so needs copies too."""
         modules = ScriptModules([spec for _, spec in plugins])
         for _, spec in plugins:
@@ -136,19 +132,24 @@ class ScriptObjects:
         pickle, and so their variables. A trainer need not load a data source to get its loss."""
         pickles: dict[str, dict[str, Any]] = defaultdict(dict)
         copies: dict[str, str] = {}
+        roots: dict[str, list[PluginSpec]] = defaultdict(list)  # where a pickle's imports begin
         for key, spec in plugins:
             text = f"{spec.location}:{spec.name}"
             value = self._value_of(key, spec)
             if value is None or (key == _REWARD and not uses_environments(value)):
                 continue  # the job reports a missing name; such a reward runs in a fork
             name = spec.name if spec.is_object else copies.setdefault(text, text)
-            process = {"rl.loss_function": "trainer"}.get(key, "rollout")
-            pickles["environment" if _is_forked(key) else process][name] = value
-        own = ScriptModules([spec for _, spec in plugins]).own  # with those just imported
+            process = "environment" if _is_forked(key) else _PROCESSES.get(key, "rollout")
+            pickles[process][name] = value
+            imported = self._contents[name].modules if spec.is_object else ()
+            roots[process] += [spec, *(PluginSpec(module, "", {}) for module in imported)]
+        modules = ScriptModules([spec for _, spec in plugins])  # with those just imported
         for process, named in pickles.items():
             try:
                 with open(folder / f"{process}.pickle", "wb") as stream:
-                    Copier(stream, own).write(named)
+                    copier = Copier(stream, modules.own)
+                    copier.include(*modules.for_late_imports(roots[process]))
+                    copier.write(named)
             except pickle.PicklingError as e:
                 raise ConfigError(f"cannot copy {', '.join(named)}: {e}. {REMEDY}") from e
         files = {name: f"{at}.pickle" for at, named in pickles.items() for name in named}

@@ -5,6 +5,7 @@ An environment's interpreter imports this module, so it must work on Python 3.10
 
 from __future__ import annotations
 
+import sys
 import traceback
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
@@ -71,7 +72,15 @@ def describe_error(error: BaseException) -> str:
     frames = traceback.extract_tb(error.__traceback__)
     if not frames or frames[-1].filename.startswith("<"):  # the import machinery
         return text
-    return f"{text} ({Path(frames[-1].filename).name}:{frames[-1].lineno})"
+    return f"{text} ({Path(shown_name(frames[-1].filename)).name}:{frames[-1].lineno})"
+
+
+def shown_name(file: str) -> str:
+    """The name of a code's file, or of its cell as the notebook of this process shows it."""
+    shell = sys.modules["IPython"].get_ipython() if "IPython" in sys.modules else None
+    if shell and hasattr(shell.compile, "format_code_name"):  # since IPython 8
+        return " ".join(shell.compile.format_code_name(file) or [file])
+    return file
 
 
 def always_waits(error: BaseException) -> bool:

@@ -41,13 +41,24 @@ def cut(fds: Collection[int]) -> tuple[os.stat_result, socket.socket]:
 
     Returns its status, and a socket that receives what is still written to it.
     """
-    ended, written = socket.socketpair()
+    ended, written = _tcp_pair()
     with ended:
         ended.setblocking(False)
         written.setblocking(False)
         written.shutdown(socket.SHUT_WR)
         replace(fds, ended.fileno())
         return os.fstat(ended.fileno()), written
+
+
+def _tcp_pair() -> tuple[socket.socket, socket.socket]:
+    """Not a Unix pair: clients read a connection's address before they find it ended."""
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        ours = socket.socket()
+        ours.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        ours.connect(listener.getsockname())
+        while (accepted := listener.accept())[1] != ours.getsockname():
+            accepted[0].close()
+    return ours, accepted[0]
 
 
 def reopen_files() -> None:

@@ -125,7 +125,7 @@ class Inheritance:
     def _cut_off(self, fds: list[int]) -> None:
         if missing.uses.written:
             missing.uses.written.close()
-        self._cut, missing.uses.written = descriptors.cut(fds)
+        self._cut, missing.uses.written = descriptors.cut(fds) if fds else (None, None)
 
 
 def _instances(*classes: type) -> list[Any]:

@@ -46,7 +46,7 @@ class Uses:
 
     def update(self) -> int:
         """Add any writes since the last update, and return the count."""
-        with contextlib.suppress(BlockingIOError):
+        with contextlib.suppress(BlockingIOError, ConnectionError):
             while self.written and self.written.recv(1 << 20):
                 self.add(f"a connection or a pipe that the script has opened. {REMEDY}")
         return self.count
