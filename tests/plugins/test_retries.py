@@ -249,6 +249,24 @@ async def test_a_failure_that_the_key_does_not_cover_waits(tmp_path, error, keys
     assert (batch.meta["error_reward/fraction"], missing(batch)) == (0, 0)
 
 
+@pytest.mark.parametrize("key", ["error_reward", "timeout_reward"])
+@on_jumping_clock
+async def test_failures_that_get_the_users_reward_leave_an_evaluation_complete(tmp_path, key):
+    async def reward(prompt, response):
+        if prompt.index < 0 and prompt.index % 64 == 0:
+            await asyncio.sleep(100 if key == "timeout_reward" else 25)
+            raise RuntimeError("no grade")
+        await asyncio.sleep(25)
+        return float(right(response))
+
+    host = host_of(tmp_path, reward, steps=1, eval_prompts=400, **{key: -1.0})
+    async with Running(host) as running:
+        await train(host)
+        await running
+    record = json.loads(host.eval_path.read_text())
+    assert not record["incomplete"] and record["reward/mean"] == pytest.approx((394 - 6) / 400)
+
+
 @pytest.mark.parametrize(("down_s", "is_complete"), [(40, True), (math.inf, False)])
 @on_jumping_clock
 async def test_an_evaluation_waits_a_minute_at_most_and_ends_nothing(tmp_path, down_s, is_complete):

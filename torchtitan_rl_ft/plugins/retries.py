@@ -132,8 +132,14 @@ class Tries:
             self.until_s = clock.now()
         self._blamable += not failure.blameless
         repeats = self._blamable > 1 and not self.wants_fresh_worker
-        if (repeats or not repeatable) and self._penalize():
+        key = "" if failure.blameless else waits.section.penalty_key(timed_out=failure.timed_out)
+        if key and (repeats or not repeatable):
+            self._penalize(key)
             return Verdict.PENALIZED
+        if key and self.count <= 2:
+            # These tries end with a reward either way, so they count toward no limit on waiting.
+            await asyncio.sleep(next(self._pauses))
+            return Verdict.RETRY
         waits.add(self, samples)
         while not await waits.gives_up(self):
             # The last calls of an outage seem rare. So look before the pause, and let a try that
@@ -151,17 +157,13 @@ class Tries:
         """Note that the next tries get other responses, whose first failure is no repeat."""
         self._blamable = 0
 
-    def _penalize(self) -> bool:
-        """End the tries if the user has set a reward for the last failure, and return whether."""
-        waits, failure = self.retries.waits, self.failure
-        key = waits.section.penalty_key(timed_out=failure.timed_out)
-        if failure.blameless or not key:
-            return False
+    def _penalize(self, key: str) -> None:
+        """End the tries with the reward that the user has set in `key`."""
+        waits = self.retries.waits
         self.penalty = getattr(waits.section, key)
         self.close()
         waits.advanced()
         waits.warn_once((self.code, key), f"{self}. Such samples get environment.{key}")
-        return True
 
     def close(self) -> None:
         self.retries.waits.remove(self)
