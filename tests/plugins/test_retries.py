@@ -60,9 +60,10 @@ def right(response):
     return response.text != "00"
 
 
-def sections(groups=GROUPS, eval_prompts=0, **environment):
+def sections(groups=GROUPS, eval_prompts=0, rl=None, **environment):
+    sizes = {"groups_per_step": groups, "samples_per_prompt": SAMPLES, "eval_prompts": eval_prompts}
     return Sections(
-        rl=RLSection(groups_per_step=groups, samples_per_prompt=SAMPLES, eval_prompts=eval_prompts),
+        rl=RLSection(**sizes, **rl or {}),
         rollout=RolloutSection(max_concurrent_groups=64, max_prompt_tokens=16),
         environment=EnvironmentSection(**environment),
     )
@@ -200,6 +201,27 @@ async def test_a_run_may_lose_one_percent_and_a_group_across_restarts(tmp_path):
     with pytest.raises(NothingToLearn, match="no grade"):
         await host.loop.run()
     host.close()
+
+
+@pytest.mark.parametrize("mode", ["async", "semi_async"])
+@on_jumping_clock
+async def test_batches_that_are_generated_together_may_each_lose_a_group(tmp_path, mode):
+    reward = Reward(lambda p, r: p.index in (123, 131))
+    host = host_of(tmp_path, reward, groups=8, rl={"mode": mode, "max_policy_age": 2})
+    async with Running(host):
+        lost = [missing(await train(host)) for _ in range(18)]
+    assert [samples for samples in lost if samples] == [SAMPLES, SAMPLES]
+
+
+@on_jumping_clock
+async def test_a_batch_cannot_use_the_allowance_of_those_that_are_generated_with_it(tmp_path):
+    reward = Reward(lambda p, r: p.index in (123, 124))
+    host = host_of(tmp_path, reward, groups=8, rl={"mode": "async", "max_policy_age": 2})
+    async with Running(host):
+        for _ in range(15):
+            await train(host)
+        await asyncio.sleep(300)
+        assert len(host.journal.plan) == 15 and not host.kinds("unscored")
 
 
 @pytest.mark.parametrize(("groups", "allowed"), [(2, 4), (16, 8), (64, 32)])

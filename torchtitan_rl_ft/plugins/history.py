@@ -57,19 +57,26 @@ class Losses:
         """Whether some batch has been scored to 99 %."""
         self._samples = self._lost = 0
         self._unsealed: dict[str, set[int]] = {}
-        """The lost samples of each group since the last batch. Any batch is made of such groups, so
-        a limit on their sum holds for each batch."""
+        """The lost samples of each group that was in no batch when the last one was sealed."""
         self._unsealed_count = 0
+        self.next_batch: Collection[str] = ()
+        """The groups of the next batch. While it is empty, any group may be one of them."""
         try:
             self._load(read_if_exists(path), batches)
         except (ValueError, KeyError, TypeError, AttributeError) as e:
             logger.warning("ignoring the damaged file %s: %s", path, e)
 
-    def allows(self, samples: int) -> bool:
-        """Return whether the batch and the run may lose this many more samples."""
-        unsealed = self._unsealed_count + samples
-        in_batch = unsealed <= max(BATCH_SHARE * self._batch, self._group)
-        return in_batch and self._lost + unsealed <= RUN_SHARE * self._samples + self._group
+    def is_next(self, group: str) -> bool:
+        """Return whether the group counts as part of the next batch."""
+        return not self.next_batch or group in self.next_batch
+
+    def allows(self, samples: int, later: int = 0) -> bool:
+        """Return whether the next batch and the run may lose this many more samples, of which
+        `later` belong to later batches."""
+        if self._lost + self._unsealed_count + samples > RUN_SHARE * self._samples + self._group:
+            return False
+        lost = sum(len(each) for group, each in self._unsealed.items() if self.is_next(group))
+        return lost + samples - later <= max(BATCH_SHARE * self._batch, self._group)
 
     def add(self, group: str, samples: Iterable[int]) -> None:
         """Count the samples at these positions of a group as lost."""

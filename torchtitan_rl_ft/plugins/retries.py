@@ -21,7 +21,7 @@ import enum
 import logging
 import math
 from collections import Counter
-from collections.abc import Generator, Sequence
+from collections.abc import Generator, Iterable, Sequence
 from dataclasses import dataclass
 from itertools import islice
 
@@ -231,12 +231,29 @@ class TrainingWaits(Waits):
         """The number of waiting calls of each code."""
         self._faults: dict[str, float] = {}
         """When the wait began, for each code whose wait has been reported."""
+        self._by_group: Counter[str] = Counter()
+        """The number of waiting samples of each prompt group."""
+        self._later = 0
+        """How many of them belong to batches after the next one."""
+
+    def set_next_batch(self, groups: Iterable[str]) -> None:
+        """Name the groups that the next batch waits for, or none if that is not yet known."""
+        self._losses.next_batch = set(groups)
+        self._by_group = +self._by_group
+        self._later = sum(n for g, n in self._by_group.items() if not self._losses.is_next(g))
+
+    def _count(self, group: str, samples: int) -> None:
+        self._by_group[group] += samples
+        if not self._losses.is_next(group):
+            self._later += samples
 
     def add(self, tries: Tries, samples: Sequence[int]) -> None:
+        self._count(tries.retries.group, len(samples) - len(tries.samples))
         self._waiting[tries.code] += not tries.samples
         super().add(tries, samples)
 
     def remove(self, tries: Tries) -> None:
+        self._count(tries.retries.group, -len(tries.samples))
         self._waiting[tries.code] -= bool(tries.samples)
         super().remove(tries)
         if not self.samples:
@@ -262,6 +279,8 @@ class TrainingWaits(Waits):
         is_rare = await self._is_rare(tries)
         tries.rare_since_s = min(tries.rare_since_s, clock.now()) if is_rare else math.inf
         if tries.until_s - max(tries.rare_since_s, tries.control.works_since_s) >= RARE_S:
+            if not self._losses.is_next(tries.retries.group):
+                return False  # Only the next batch's allowance has been tested.
             self._give_up(tries)
             return True
         self._limit_wait(tries)
@@ -274,8 +293,10 @@ class TrainingWaits(Waits):
     async def _is_rare(self, tries: Tries) -> bool:
         """All waiting samples must fit the allowance, or an outage would use it up. That is tested
         again after the control, because other calls may fail meanwhile."""
-        allows = self._losses.allows
-        return allows(self.samples) and await tries.control.works() and allows(self.samples)
+        return self._all_fit() and await tries.control.works() and self._all_fit()
+
+    def _all_fit(self) -> bool:
+        return self._losses.allows(self.samples, self._later)
 
     def _give_up(self, tries: Tries) -> None:
         self._losses.add(tries.retries.group, tries.samples)

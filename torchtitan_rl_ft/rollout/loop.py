@@ -25,7 +25,7 @@ from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.journal.exits import ExitNote
 from torchtitan_rl_ft.rollout import schedule
 from torchtitan_rl_ft.rollout.background import TICK_S
-from torchtitan_rl_ft.rollout.batch_builder import BatchBuilder
+from torchtitan_rl_ft.rollout.batch_builder import BatchBuilder, group_name
 from torchtitan_rl_ft.rollout.context import RolloutContext
 from torchtitan_rl_ft.rollout.deadlock import DeadlockGuard
 from torchtitan_rl_ft.rollout.evaluation.evaluator import Evaluator
@@ -129,6 +129,7 @@ class RolloutLoop:
         state = self._state()
         self._deadlock_guard.check(state, self._groups.holds_idle_workers)
         plan = schedule.decide(state)
+        self._context.waits.set_next_batch(map(group_name, plan.next_batch))
         if state.policy_step is not None:
             self._groups.apply(plan, state.policy_step)
         if self._ledger.exit_asked:

@@ -252,6 +252,10 @@ class Plan:
     evaluate: bool = False
     """Whether the evaluation that is due may run now. If False, a running one is cancelled."""
 
+    next_batch: Sequence[int] = ()
+    """The ids of the groups that the next batch will have, unless some are dropped. It is empty if
+    too few have started."""
+
     seal: Sequence[int] = ()
     """The ids of the groups to seal into the next batch. It is empty if no batch is ready."""
 
@@ -318,7 +322,7 @@ def decide(state: State) -> Plan:
     # Once the data has ended, no group from a newer policy will come, so the last batches must not
     # wait for groups from the policy that trains on them.
     batch_rules = replace(rules, start_fraction=0) if exhausted else rules
-    batch = choose(batch_rules, waiting, planned).seal
+    batch = plan.next_batch = choose(batch_rules, waiting, planned).seal
     # After a rewind, a group that starts now can have older weights than the groups chosen for the
     # batch. Older groups go first, so the batch is not sealed until the new group has been
     # considered.
