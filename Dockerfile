@@ -31,7 +31,7 @@ RUN pip install --no-cache-dir --no-deps -r requirements-lock.txt
 COPY pyproject.toml README.md LICENSE ./
 COPY torchtitan_rl_ft torchtitan_rl_ft
 RUN pip install --no-cache-dir --no-build-isolation -c requirements-lock.txt \
-        ".[torchft,sglang,ray,ucx,s3,otel,smg,fla]" \
+        ".[torchft,sglang,ray,ucx,s3,otel,fla]" \
     && torchtitan --version
 
 # Compiled kernels and downloads go to the volume, where the next container finds them. The compilers

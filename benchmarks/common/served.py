@@ -18,8 +18,6 @@ def served(**keys: object) -> Generator[ServingRole]:
     with tempfile.TemporaryDirectory() as run, serving_role(Path(run), engines=2, **keys) as role:
         role.until(lambda: set(role.states()) == {"stale"}, 120)
         role.until_served(role.publish(0)["version"])
-        if role.status()["gateway"] is not None:
-            role.until(lambda: len(role.status()["gateway"]["listed"]) == 2)
         yield role
 
 

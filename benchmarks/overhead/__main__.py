@@ -1,7 +1,7 @@
 """The time that the journal and monitoring add to a training step.
 
     python -m benchmarks.overhead [--rounds 1] [--steps N] [--quick] [--verify] [--out FILE]
-    python -m benchmarks.overhead --part {partials,run_trace,streaming,routing} [--help]
+    python -m benchmarks.overhead --part {partials,run_trace,streaming} [--help]
 
 There are two loads: a toy model with 1,024 samples per step, and SmolLM2-135M. Each runs as one
 sync job per round, with the journal, sample traces, the inspector, TensorBoard, OpenTelemetry to a
@@ -47,7 +47,7 @@ QUICK = ROOT / "outputs" / "overhead_quick.json"
 
 AIM_PERCENT = 2.0
 MONITORS = SUPERVISOR, "inspector"
-PARTS = "partials", "run_trace", "streaming", "routing"
+PARTS = "partials", "run_trace", "streaming"
 
 WARM_UP_STEPS = 1
 """Steps that are not measured. The measurement also waits until all groups train."""

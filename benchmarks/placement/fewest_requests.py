@@ -15,7 +15,7 @@ from benchmarks.placement.pool import ModelledPool
 
 from torchtitan_rl_ft.engines.client import EngineUnreachable
 from torchtitan_rl_ft.samples import GenerateRequest, Sample
-from torchtitan_rl_ft.serving.gateway.process import LONGEST_REQUEST_S
+from torchtitan_rl_ft.serving.sampling.router import LONGEST_REQUEST_S
 
 
 class FewestRequests:

@@ -75,7 +75,7 @@ SPECS = {
         Spec("sync", 2, "trainer-1", "--recovery.run_workload_inspector_server", ("inspector",)),
         Spec("sync", 3, "trainer-0", "--fault_tolerance.min_replica_size 2 --weights.holders 2"),
         Spec("async", 2, "engine-0", "--recovery.standby spare", ("any standby",)),
-        Spec("async", 3, "trainer-1", "--rollout.router smg", ("gateway",)),
+        Spec("async", 3, "trainer-1"),
         Spec("semi_sync", 2, "engine-1", "--recovery.inprocess_restart --weights.holders 3"),
         Spec("semi_sync", 3, "trainer-0", STREAMING),
     )

@@ -9,7 +9,7 @@ import pytest
 from benchmarks import ROOT
 from benchmarks.common.catalog import FOLDER, summaries
 
-ALIASES = {"partials", "routing", "run_trace", "streaming", "weight_handover"}
+ALIASES = {"partials", "run_trace", "streaming", "weight_handover"}
 PARTS = [
     *(f"overhead --part {part}" for part in sorted(ALIASES - {"weight_handover"})),
     "large_job --part export",
@@ -39,7 +39,7 @@ def test_a_name_as_an_argument_is_refused_with_the_right_command():
 
 def test_a_benchmark_also_runs_as_a_script(tmp_path):
     env = {key: value for key, value in os.environ.items() if key != "PYTHONPATH"}
-    command = [sys.executable, FOLDER / "routing.py", "--help"]
+    command = [sys.executable, FOLDER / "streaming.py", "--help"]
     assert b"--rounds" in subprocess.check_output(command, cwd=tmp_path, env=env)
 
 

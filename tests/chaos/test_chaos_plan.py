@@ -212,7 +212,6 @@ def faults_of(tmp_path: Path, *lines: str, text: str = "", enable: bool = True) 
         ("stop trainer-2 at step 1", "there is no trainer-2 in this job, which has 2"),
         ("kill serving at step 101", "training.steps = 100, so step 101 never comes"),
         ("kill standby-0 at step 1", 'no standby trainer (recovery.standby = "none")'),
-        ("kill gateway at step 1", 'this job has no gateway (rollout.router = "own")'),
         ("stop inspector at step 1", "this job has no inspector"),
         ("kill environment at step 1", "this job has no environment"),
         ("kill relay-1 at step 1", "there is no relay-1 in this job, which has 1 (from relay-0)"),

@@ -1,4 +1,4 @@
-"""A real engine with one pipeline stage on each of two hosts, behind the gateway."""
+"""A real engine with one pipeline stage on each of two hosts."""
 
 import signal
 import sys
@@ -29,7 +29,7 @@ def test_a_spanning_engine_is_guarded_and_outlives_serving(tmp_path):
     with RayHosts(tmp_path, workers=2, env=one_core_per_rank) as hosts, ClusterJob(hosts) as job:
         job.start(
             *("--job.config_file", str(config), "--training.steps", "100000"),
-            *("--rollout.engine_python", str(python), "--rollout.router", "smg"),
+            *("--rollout.engine_python", str(python)),
             *("--fault_tolerance.replica_groups", "1"),
         )
         job.wait_step(3)

@@ -1,14 +1,18 @@
-"""`rollout.router` and `rollout.external_urls`."""
+"""`rollout.external_urls`, and the removed `rollout.router`."""
 
 from __future__ import annotations
 
+import json
 from pathlib import Path
 
 import pytest
 from config_jobs import GOOD, job
 
+from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.preflight.checks import check
 from torchtitan_rl_ft.preflight.rules.job import Machine
+from torchtitan_rl_ft.run_folder import RunFolder
 
 MACHINE = Machine(exists=lambda path: True, find_program=lambda name: name)
 EXTERNAL_ONLY = GOOD.replace("engines = 2\n", "engines = 0\n")
@@ -18,23 +22,20 @@ def rollout(text: str, more: str) -> str:
     return text.replace("[rollout]\n", f"[rollout]\n{more}\n")
 
 
-def test_a_gateway_that_is_not_installed_is_refused_with_the_extra(tmp_path: Path) -> None:
-    made = job(tmp_path, rollout(GOOD, 'router = "smg"'))
-    assert check(made, MACHINE).problems == []
-    without = Machine(lambda name: name != "smg", lambda path: True, lambda name: name)
-    [problem] = check(made, without).problems
-    assert "pip install smg==1.13.0 (or the extra torchtitan_rl_ft[smg])" in problem
-    assert "rollout.router = 'smg'" in problem
+@pytest.mark.parametrize("value", ["own", "smg"])
+def test_the_removed_router_key_says_what_to_do(tmp_path: Path, value: str) -> None:
+    with pytest.raises(ConfigError, match=r"rollout\.router no longer exists: remove it"):
+        job(tmp_path, rollout(GOOD, f'router = "{value}"'))
 
 
-def test_a_gateway_takes_no_prefill_and_decode_groups(tmp_path: Path) -> None:
-    groups = "".join(
-        f'\n[[rollout.groups]]\nname = "{r}"\nrole = "{r}"\n' for r in ("prefill", "decode")
-    )
-    text = rollout(GOOD.replace("engines = 2\n", ""), 'router = "smg"') + groups
-    assert any(
-        "does not support prefill" in p for p in check(job(tmp_path, text), MACHINE).problems
-    )
+def test_a_stored_run_with_the_removed_router_key_opens(tmp_path: Path) -> None:
+    made = job(tmp_path, GOOD)
+    path = made.write(RunFolder(tmp_path))
+    stored = json.loads(path.read_text())
+    stored["values"]["rollout"]["router"] = "smg"
+    stored["origins"]["rollout.router"] = "command line"
+    path.write_text(json.dumps(stored))
+    assert Resolved.read(path).sections.rollout == made.sections.rollout
 
 
 URL_PROBLEMS = [

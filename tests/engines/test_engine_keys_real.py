@@ -5,7 +5,6 @@ import re
 from pathlib import Path
 
 import aiohttp
-import httpx
 import psutil
 import pytest
 from inprocess_places import PretendRay
@@ -94,13 +93,6 @@ async def test_a_websocket_needs_a_key():
     for headers in ([], [(b"authorization", f"Bearer {KEY}".encode())]):
         await KeyCheck(app, [KEY])({"type": "websocket", "headers": headers}, None, send)
     assert seen == ["websocket.close", "accepted"]
-
-
-async def test_the_gateways_keyless_request_succeeds_without_reaching_the_engine():
-    guarded = httpx.ASGITransport(KeyCheck(None, [KEY], for_gateway=True))
-    async with httpx.AsyncClient(transport=guarded, base_url="http://engine") as http:
-        assert (await http.get("/health")).status_code == 200
-        assert (await http.get("/health_generate")).status_code == 401
 
 
 @pytest.mark.extended

@@ -19,7 +19,6 @@ from serving_pool import Pool, open_pool
 from tombstone import Tombstone
 
 from torchtitan_rl_ft.engines.client import EngineUnreachable
-from torchtitan_rl_ft.engines.deregistration import DeregistrationFailed
 from torchtitan_rl_ft.engines.engine import Engine
 from torchtitan_rl_ft.engines.launch import EngineCommand
 from torchtitan_rl_ft.engines.pool import PoolFailed
@@ -371,39 +370,25 @@ async def test_an_answer_of_a_retired_engine_is_not_used(
             await client.model_info(1.0)
 
 
-async def test_an_engine_is_deregistered_before_it_is_killed_and_until_it_is(
-    tmp_path: Path, model: Path
+async def test_an_engine_leaves_the_router_before_it_is_killed(
+    tmp_path: Path, model: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Also one that dies before it is up; and a router that answers an error is asked again."""
-    seen: list[tuple[str, str, bool]] = []
-    refuse = 1
-
-    async def forget(old: Engine) -> None:
-        nonlocal refuse
-        seen.append((old.name, old.client.url, old.process.id.alive()))
-        if refuse:
-            refuse -= 1
-            raise DeregistrationFailed("the router answered 500")
-
+    """It need not answer for that."""
+    seen: list[tuple[list[str], bool]] = []
     async with open_pool(tmp_path, model, engines=2) as pool:
         await pool.publish(0)
-        pool.service.pool.on_deregister(forget)
         old = engine(pool, 1)
+        end = old.process.end
+
+        async def recorded_end(timeout_s: float):
+            routed = [server.name for server in pool.service.pool.servers("policy")]
+            seen.append((routed, old.process.id.alive()))
+            return await end(timeout_s)
+
+        monkeypatch.setattr(old.process, "end", recorded_end)
         stop_and_lose_worker(old)
         await pool.until(lambda: bool(seen))
-        assert seen[0] == ("engine-1", old.client.url, True)
-        await pool.until(lambda: len(seen) == 2, 5)
-        assert seen[1][:2] == seen[0][:2]
-        assert "still registered" in pool.seen("warn", subject="engine-1")[0]["cause"]
-        await pool.until(lambda: serving(pool, 1, 2))
-        assert len(seen) == 2
-    # All are deregistered at the end as well, also those that are not up yet.
-    seen.clear()
-    async with open_pool(tmp_path / "b", model, engines=1) as pool:
-        pool.service.pool.on_deregister(forget)
-        await pool.until(lambda: pool.states() == ["starting"])
-        url = engine(pool, 0).client.url
-    assert [s[:2] for s in seen] == [("engine-0", url)]
+        assert seen[0] == (["engine-0"], True)
 
 
 def stop_and_lose_worker(old: Engine) -> None:
@@ -483,7 +468,7 @@ async def test_an_end_that_is_asked_for_twice_is_carried_out(tmp_path: Path, mod
 
 
 async def test_an_end_that_is_wanted_is_no_failure(tmp_path: Path, model: Path) -> None:
-    """The gateway, and a frozen group that is still being read, are cancelled by the end."""
+    """A frozen group that is still being read is cancelled by the end."""
     async with open_pool(tmp_path, model, engines=1) as pool:
         reading = asyncio.create_task(asyncio.sleep(60))
         pool.service._frozen.append(reading)

@@ -222,17 +222,15 @@ async def test_an_external_engine_with_an_admin_key(tmp_path, model, owners, mon
         assert await pool.publish(0) == (1, [0])
 
 
-@pytest.mark.parametrize(("admin_key", "router"), [("", "own"), ("root", "own"), ("root", "smg")])
-async def test_an_external_engine_with_an_api_key(
-    tmp_path, model, owners, monkeypatch, admin_key, router
-):
+@pytest.mark.parametrize("admin_key", ["", "root"])
+async def test_an_external_engine_with_an_api_key(tmp_path, model, owners, monkeypatch, admin_key):
     monkeypatch.setenv("FAKE_SGLANG_API_KEY", "hunter2")
     monkeypatch.setenv(EXTERNAL_API_KEY_ENV, "hunter2\n")
     monkeypatch.setenv(ADMIN_KEY_ENV, admin_key)
     monkeypatch.setenv(EXTERNAL_KEY_ENV, admin_key)
     owners[0].start()
     urls = [owners[0].url]
-    async with open_pool(tmp_path, model, external_urls=urls, router=router, **FAST) as pool:
+    async with open_pool(tmp_path, model, external_urls=urls, **FAST) as pool:
         assert await pool.publish(0) == (1, [0])
         for length in (8, 100):  # the second is streamed
             sampling = {"max_new_tokens": length, "ignore_eos": True}

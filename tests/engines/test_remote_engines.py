@@ -82,8 +82,7 @@ async def test_a_command_line_follows_its_places(tmp_path, monkeypatch):
     assert rendezvous.startswith("127.0.1.1:")
 
 
-@pytest.mark.parametrize("router", ["own", "smg"])
-async def test_requests_leave_a_silent_node(tmp_path, model, router):
+async def test_requests_leave_a_silent_node(tmp_path, model):
     """Its engine is stopped, so its connections stay open. No request or probe times out."""
     async with (
         PretendRay({"a": 1, "b": 1, "c": 1}) as ray,
@@ -93,12 +92,10 @@ async def test_requests_leave_a_silent_node(tmp_path, model, router):
             launcher=ray.launcher(timeout_s=1.0),
             faults={0: SLOW, 1: SLOW},
             stream_interval_tokens=1,
-            router=router,
             request_timeout_s=600.0,
         ) as pool,
     ):
         await pool.publish(0)
-        await pool.until(lambda: router == "own" or len(pool.service.gateway.listed) == 2)
         old = engine_on(pool, "a")
         requests = [asyncio.create_task(pool.generate(f"running-{i}")) for i in range(4)]
         await old.progressed.wait()

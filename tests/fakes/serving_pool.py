@@ -29,7 +29,6 @@ from torchtitan_rl_ft.planning.cluster_plan import ClusterPlan
 from torchtitan_rl_ft.rpc import server
 from torchtitan_rl_ft.run_folder import ProcessId, RunFolder
 from torchtitan_rl_ft.samples import GenerateRequest
-from torchtitan_rl_ft.serving.gateway.gateway import GatewayProgram, smg_program
 from torchtitan_rl_ft.serving.policy.weight_server import ServerSetup
 from torchtitan_rl_ft.serving.routes import Routes
 from torchtitan_rl_ft.serving.service import ServingService
@@ -243,7 +242,6 @@ async def open_pool(
     *,
     faults: dict[int, list[dict[str, Any]]] | None = None,
     seeded: bool = True,
-    gateway_program: GatewayProgram = smg_program,
     weights: dict[str, Any] | None = None,
     parking: ParkingTimes | None = None,
     launcher: ProcessLauncher | None = None,
@@ -279,7 +277,6 @@ async def open_pool(
             commands,
             http,
             servers=servers,
-            gateway_program=gateway_program,
             parking=parking,
             launcher=launcher,
         )

@@ -430,28 +430,26 @@ def phases(job: SmallJob) -> list[str | None]:
     return [e.phase for e in job.events(Kind.SESSION)]
 
 
-def test_the_gateway_goes_on_with_its_session(job, tmp_path):
-    """The next job finds it through serving, and asks no other that is there."""
-    job.start("--rollout.router", "smg").up()
+def test_the_next_job_finds_serving_by_its_session(job, tmp_path):
+    """It asks no other server that is there."""
+    job.start().up()
     assert job.publish(0) == 1
 
-    def gateway() -> dict[str, Any]:
-        return job.call("GET", "/v1/status")["gateway"]
+    def engines() -> list[tuple[int, str]]:
+        return [(e["pid"], e["url"]) for e in job.call("GET", "/v1/status")["engines"]]
 
-    job.wait_for(lambda: len(gateway()["listed"]) == 2, "both engines at the gateway")
-    first, serving = gateway(), job.serving_id()
     assert job.generate_status(20) == 200
-    with decoy_beside(int(first["url"].rpartition(":")[2])) as decoy:
+    first, serving = engines(), job.serving_id()
+    url = job.session_record().serving.url
+    with decoy_beside(int(url.rpartition(":")[2])) as decoy:
         job.kill()
         check_kept(job)
-        job.start(GO_ON, "--rollout.router", "smg").up()
+        job.start(GO_ON).up()
         assert job.publish(1) == 2
         assert job.generate_status(20) == 200
-        job.wait_for(lambda: len(gateway()["listed"]) == 2, "both engines at the gateway")
-        assert (job.serving_id(), gateway()) == (serving, first)
+        assert (job.serving_id(), engines()) == (serving, first)
         with pytest.raises(BlockingIOError):
             decoy.accept()
-    assert "engines listed 2" in job.command("status", "s").stdout
     assert job.finish(0) == ExitCode.DONE, job.story()
     check_nothing(job)
 

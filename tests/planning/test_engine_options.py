@@ -304,7 +304,8 @@ def test_more_engines_than_groups_help_only_if_samples_are_spread():
         sizes = "--rl.groups_per_step=2", f"--rollout.engines={engines}"
         return Engine(*sizes, *keys, gib=80).time().generation_s
 
-    long, whole = "--rollout.max_response_tokens=16384", "--rollout.router=smg"
+    long = "--rollout.max_response_tokens=16384"
+    whole = "--rollout.stream_interval_tokens=16384"  # such samples are neither split nor moved
     short = "--rollout.max_prompt_tokens=8192", "--rollout.max_response_tokens=64"
     moved = "--rollout.max_prompt_tokens=2048", "--rollout.max_response_tokens=4096"
     seeded = '--rollout.engine_args=["--enable-deterministic-inference"]'

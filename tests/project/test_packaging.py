@@ -38,7 +38,7 @@ def test_what_must_match_is_pinned(name):
 
 @pytest.mark.parametrize(
     ("extra", "name"),
-    [("torchft", "torchft"), ("sglang", "sglang"), ("ucx", "nixl-cu13"), ("smg", "smg")],
+    [("torchft", "torchft"), ("sglang", "sglang"), ("ucx", "nixl-cu13")],
 )
 def test_extras_are_pinned_and_not_needed_by_the_base(extra, name):
     assert any(re.fullmatch(name + PINNED, d) for d in EXTRAS[extra])

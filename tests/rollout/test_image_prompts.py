@@ -411,7 +411,6 @@ def test_no_response_continues_on_an_image_of_another_size(job):
         ('rollout.groups=[{"name": "j", "role": "frozen"}]', "with a judge"),
         ('rollout.groups=[{"name": "p", "role": "prefill"}]', "with prefill and decode"),
         ("rollout.external_urls=http://engine.invalid", "with external engines"),
-        ("rollout.router=smg", "with the gateway"),
         ("parallelism.context_parallel_degree=2", "with context parallelism"),
         ("rollout.engine_args=--model-impl=transformers", "with SGLang's --model-impl"),
         ("rollout.engine_args=--language-only", "with SGLang's --language-only"),

@@ -24,7 +24,7 @@ pytestmark = pytest.mark.extended
 
 DEADLY = [7, 7]
 PAIR = [EngineGroup(name="p", role="prefill"), EngineGroup(name="d", role="decode")]
-LAYOUTS = {"gateway": {"router": "smg"}, "pair": {"groups": PAIR}, "two": {}}
+LAYOUTS = {"pair": {"groups": PAIR}, "two": {}}
 
 
 @pytest.fixture(scope="module")

@@ -28,13 +28,8 @@ class Engines(Bench):
         self.now_s, self.factors, self._prices = 1e9, [1] * count, prices
         self._running, self._pass_ends_s = [[] for _ in range(count)], {}
         self._routing, self._draw, self._requests = routing, random.Random(0), set()
-        gateway = SimpleNamespace(
-            policy=SimpleNamespace(parked=False),
-            listed_of=list,
-            route=lambda listed: min(listed, key=lambda e: e.in_flight),
-        )
         given = (self.pool, self.changes, self.events, 60, 4, {"policy": {EOS}, "small": {EOS}})
-        self.router = Router(*given, gateway if routing == "gateway" else None, lambda: self.now_s)
+        self.router = Router(*given, lambda: self.now_s)
 
     async def _generate(self, engine, body, take):
         request = SimpleNamespace(body=body, take=take, tokens=0, done=asyncio.Event())
@@ -99,7 +94,7 @@ class Engines(Bench):
         return list(dict.fromkeys((*e["parts"], e["verdict"]) for e in self.faults))
 
 
-@pytest.mark.parametrize("routing", ["direct", "affinity", "gateway"])
+@pytest.mark.parametrize("routing", ["direct", "affinity"])
 @pytest.mark.parametrize(("prices", "slow", "share"), [(BY_TOKEN, 0, 2), (BY_PASS, 1, 0)])
 async def test_a_slow_engine_gets_less_work_until_it_recovers(routing, prices, slow, share):
     job, name = Engines(prices, routing=routing), f"engine-{slow}"

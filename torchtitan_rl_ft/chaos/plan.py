@@ -13,7 +13,7 @@ WRONG  = "gradient with" ("nan" | "element" VALUE | "factor" VALUE)
        | ("weights" | "optimizer" | "update") "with bit" BIT
        | "logits with" ("noise" VALUE | "shift" N)
 SPAN   = "once" | "until replaced" | "permanently" | "for" N "steps" | "for" SECONDS "s"
-TARGET = "supervisor" | "lighthouse" | "serving" | "gateway" | "rollout" | "inspector"
+TARGET = "supervisor" | "lighthouse" | "serving" | "rollout" | "inspector"
        | "trainer-" G | "standby-" N | "relay-" N | "engine-" N ["." PART] | "environment"
        | "any engine" | "any trainer" | "any standby" | "any relay"
        | "source of" ("trainer-" G ["." RANK] | "any trainer")

@@ -150,7 +150,6 @@ def _session(folder: SessionFolder, record: SessionRecord) -> dict[str, Any]:
         "serving": {**_process(record.serving), "url": record.serving.url},
         "admission": None if answer is None else answer.get("admission"),
         "version": None if answer is None else answer.get("version"),
-        "gateway": None if answer is None else answer.get("gateway"),
         "transport": None if answer is None else answer.get("transport"),
         "relays": [] if answer is None else answer.get("relays", []),
         "trainers": [{"name": t.name, **_process(t)} for t in record.trainers],
@@ -289,9 +288,6 @@ def _session_lines(found: dict[str, Any]) -> list[str]:
         )
     if found["ttl_left_s"] is not None:
         lines.append(_line("ends in", duration(max(0.0, found["ttl_left_s"]))))
-    if (gateway := found["gateway"]) is not None:
-        state = f"process {gateway['pid']}" if gateway["pid"] is not None else "down"
-        lines.append(_line("gateway", f"{state}, engines listed {len(gateway['listed'])}"))
     if found["transport"] is not None:
         lines.append(_line("transport", found["transport"]))
     lines += [_line("relay", _relay_text(relay)) for relay in found["relays"]]

@@ -22,6 +22,5 @@ so that setting an attribute reaches the real module. The package never imports 
     roles/scaling.py                    job/scaling.py                           1501a2d
     rollout/tasks/math_worker.py        rewards/math.py                          5b6c6ea
     rollout/tasks/shuffled.py           data/shuffle.py                          5b6c6ea
-    serving/gateway_process.py          serving/gateway/process.py               5b6c6ea
     serving/policy/holder_directory.py  compat/holders/directory.py              41bc0ae
 """

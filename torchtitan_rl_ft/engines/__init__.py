@@ -9,5 +9,5 @@ A slot         slot, external, incarnation, engine, states
 Processes      launch (command lines), environment, process, workers, records, adoption
 Health         prober (from probe to kill), verdict (decisions), pulses, health_times
 Weights        updates, memory (colocation)
-Requests       client, streaming, samples, sample_times, pair, drain, deregistration, profiles
+Requests       client, streaming, samples, sample_times, pair, drain, profiles
 """

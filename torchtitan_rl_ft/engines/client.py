@@ -98,7 +98,6 @@ class EngineClient:
         self._uploads = asyncio.Semaphore(UPLOADS)
         self.released: set[str] = set()
         """The kinds of memory, out of MEMORY, that the engine has been told to release."""
-        self.stream_headers = {"Connection": "close", **self._headers}
 
     def fence(self) -> None:
         """Cut this client off from its engine, which serving has retired.
@@ -163,12 +162,11 @@ class EngineClient:
                 "POST",
                 "/generate",
                 body,
-                headers=self.stream_headers,
+                headers={"Connection": "close", **self._headers},
                 timeout=limit,
                 read_bufsize=READ_BYTES,
             )
             async with response:
-                await self._check_headers(response)
                 if response.status != 200:
                     raise EngineRefused(response.status, await _error_text(response))
                 events = EventSplitter()
@@ -180,9 +178,6 @@ class EngineClient:
                             return
                         take(self._parse_event(event))
         raise EngineUnreachable(f"{self.name} /generate: the answer broke off")
-
-    async def _check_headers(self, response: aiohttp.ClientResponse) -> None:
-        """Let a subclass inspect a streamed response's headers, before its status is checked."""
 
     def _parse_event(self, event: bytes) -> dict[str, Any]:
         """Decode one server-sent event of /generate into a message.

@@ -194,7 +194,6 @@ class ExternalIncarnation(Incarnation):
         may_be_paused = engine.state in (EngineState.INSTALLING, EngineState.STALE)
         self.lost = shared.refill_gate(engine.plan)
         engine.move(EngineState.RETIRED, reason)
-        await shared.deregistration.forget(engine)
         if may_be_paused:
             with contextlib.suppress(*NO_ANSWER):
                 await engine.client.resume(CALL_LIMIT_S)

@@ -311,7 +311,6 @@ class Incarnation:
         engine.move(EngineState.RETIRED, reason)
         self._unit.leave(engine, reason)
         engine.client.fence()
-        await shared.deregistration.forget(engine)
         # Read the return code before the kill below changes it.
         code = self._returncode
         left = await engine.process.end(shared.rollout.cleanup_timeout)

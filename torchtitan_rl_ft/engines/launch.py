@@ -339,8 +339,6 @@ class SGLangCommands:
                 env[name] = env[name].replace(
                     "expandable_segments:True", "expandable_segments:False"
                 )
-        if self._rollout.router == "smg":
-            env[sglang_server.GATEWAY_ENV] = "1"
         env["SGLANG_RETURN_ORIGINAL_LOGPROB"] = "0"  # the trainer expects tempered log-probs
         env.setdefault("SGLANG_LOGPROB_CHUNK_SIZE", str(SCORED_TOKENS))
         # How soon SGLang sees that the caller of a running request has gone (4 s by default).

@@ -15,7 +15,6 @@ from typing import Any
 from torchtitan_rl_ft.concurrency.tasks import cancel_and_wait
 from torchtitan_rl_ft.config.derived.groups import engine_groups
 from torchtitan_rl_ft.engines.adoption import inherited_roles
-from torchtitan_rl_ft.engines.deregistration import Hook
 from torchtitan_rl_ft.engines.engine import Engine
 from torchtitan_rl_ft.engines.external import ExternalSlot
 from torchtitan_rl_ft.engines.groups import SlotPlan, chosen, shortage, slot_plan
@@ -88,7 +87,6 @@ class EnginePool:
         await cancel_and_wait(self._assigning)
         await asyncio.gather(*(slot.close() for slot in self.slots))
         await asyncio.gather(*self._removals.values())
-        await self._shared.deregistration.close()
 
     @property
     def members(self) -> list[Slot]:
@@ -147,10 +145,6 @@ class EnginePool:
 
     def _promotions(self) -> list[EnginePromotion]:
         return promotions([slot.view for slot in self.members])
-
-    def on_deregister(self, hook: Hook) -> None:
-        """Have `hook` forget each engine that retires, before it is killed."""
-        self._shared.deregistration.hooks.append(hook)
 
     @property
     def engines(self) -> Iterator[Engine]:

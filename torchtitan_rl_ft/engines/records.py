@@ -151,7 +151,7 @@ class EngineRecords:
     def __init__(self, path: Path) -> None:
         self.path = path
         self.api_key = secrets.token_urlsafe(24)
-        """For new engines. All share one, because the gateway passes its own key on to them."""
+        """The key of new engines."""
         self._records: dict[int, EngineRecord] = {}
         self._lock = threading.Lock()
 

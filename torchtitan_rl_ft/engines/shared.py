@@ -11,7 +11,6 @@ import aiohttp
 
 from torchtitan_rl_ft.concurrency.changes import Changes
 from torchtitan_rl_ft.config.sections import RolloutSection
-from torchtitan_rl_ft.engines.deregistration import Deregistration
 from torchtitan_rl_ft.engines.engine import Engine
 from torchtitan_rl_ft.engines.groups import SlotPlan
 from torchtitan_rl_ft.engines.launch import EngineCommands
@@ -55,7 +54,6 @@ class Shared:
     prober: Prober
     records: EngineRecords
     changes: Changes
-    deregistration: Deregistration
     targets: dict[str, Target] = field(default_factory=dict)
     """The target of each group. A frozen group has version 0, its own checkpoint."""
 

@@ -35,8 +35,6 @@ from torchtitan_rl_ft.supervisor.restarts import RestartPolicy, Retry
 PARKED_LOG_LINES = 4
 """Fewer than the supervisor shows of serving's log, which must also fit this message."""
 
-ADDRESS_TRIES = 16
-
 
 class Slot(SupervisedProcess):
     """Runs one engine after another until `close` or `leave`. The first may be an adopted one."""
@@ -281,18 +279,13 @@ class Slot(SupervisedProcess):
 
     async def _launch(self, log: Path) -> Process:
         shared = self._shared
-        for _ in range(ADDRESS_TRIES):
-            command = await shared.commands.prepare(self.index, self.places)
-            if command.warning:
-                ev.emit(self, ev.Warn, cause=command.warning)
-            if self.wanted and command.url not in shared.deregistration.pending_urls:
-                break
+        command = await shared.commands.prepare(self.index, self.places)
+        if command.warning:
+            ev.emit(self, ev.Warn, cause=command.warning)
+        if not self.wanted:
             for place in self.places:
                 await place.call(remove_files, command.scratch[place.node], ())
-            if not self.wanted:
-                raise OSError("the slot was lent or removed meanwhile")
-        else:
-            raise OSError("all free ports are still registered for retired engines")
+            raise OSError("the slot was lent or removed meanwhile")
         fingerprint = shared.commands.fingerprint(self.index)
         self._forking = command.preload is not None
         try:

@@ -77,12 +77,6 @@ _IN_START_ORDER = (
         absent="fault_tolerance.enable = false",
     ),
     RoleType("serving", RoleKind.SERVICE, "roles.serving", stage="generation", threads="engine"),
-    RoleType(
-        "gateway",
-        stage="generation",
-        count=lambda s: s.rollout.router == "smg",
-        absent='rollout.router = "{s.rollout.router}"',
-    ),
     # Each engine group has its own count and ranks.
     RoleType("engine", stage="generation", numbered=True),
     RoleType("rollout", RoleKind.DRIVER, "roles.rollout"),

@@ -126,7 +126,7 @@ def _collectives_s(
 def _spreading(job: Resolved, model: ModelSize, seeded: bool) -> tuple[bool, bool]:
     """Whether serving splits a prompt group when it arrives, and whether it moves its samples."""
     rollout = job.sections.rollout
-    if rollout.router == "smg" or rollout.max_response_tokens <= rollout.stream_interval_tokens:
+    if rollout.max_response_tokens <= rollout.stream_interval_tokens:
         return False, False
     lengths = FILL * rollout.max_prompt_tokens, FILL * rollout.max_response_tokens
     shares_more = job.sections.environment.key or image_tokens(job, model)

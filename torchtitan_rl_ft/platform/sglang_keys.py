@@ -38,12 +38,12 @@ def require_admin_key(key: str) -> None:
     add_api_key_middleware(http_server.app, api_key=None, admin_api_key=key)
 
 
-def require_key(api_key: str, admin_key: str, *, for_gateway: bool) -> None:
+def require_key(api_key: str, admin_key: str) -> None:
     """Make every request carry one of the two keys."""
     from sglang.srt.entrypoints import http_server
 
     keys = [key for key in (api_key, admin_key) if key]
-    http_server.app.add_middleware(KeyCheck, keys=keys, for_gateway=for_gateway)
+    http_server.app.add_middleware(KeyCheck, keys=keys)
     _give_key_to_warm_up(http_server, api_key)
 
 
@@ -65,14 +65,9 @@ def unguarded_server(args: Any) -> str | None:
 
 
 class KeyCheck:
-    """ASGI middleware that refuses every request and WebSocket without one of `keys`.
+    """ASGI middleware that refuses every request and WebSocket without one of `keys`."""
 
-    The gateway lists an engine only after `/health` has succeeded, and sends no key with that one
-    request. So `for_gateway` changes the status of this refusal to 200. SGLang never sees it.
-    """
-
-    def __init__(self, app: Any, keys: Sequence[str], for_gateway: bool = False) -> None:
-        self._for_gateway = for_gateway
+    def __init__(self, app: Any, keys: Sequence[str]) -> None:
         self._app, self._accepted = app, [f"Bearer {key}".encode() for key in keys]
 
     async def __call__(self, scope: dict[str, Any], receive: Any, send: Any) -> None:
@@ -85,8 +80,7 @@ class KeyCheck:
         elif scope["type"] == "websocket":
             await send({"type": "websocket.close"})  # the handshake gets status 403
         else:
-            status = 200 if self._for_gateway and scope["path"] == "/health" else 401
-            await JSONResponse({"error": "Unauthorized"}, status)(scope, receive, send)
+            await JSONResponse({"error": "Unauthorized"}, 401)(scope, receive, send)
 
 
 class _WithKey:

@@ -45,8 +45,6 @@ ADMIN_KEY_ENV = "TORCHTITAN_RL_FT_ENGINE_ADMIN_KEY"
 API_KEY_ENV = "TORCHTITAN_RL_FT_ENGINE_API_KEY"
 """Unless it is empty, every route needs it or the admin key."""
 
-GATEWAY_ENV = "TORCHTITAN_RL_FT_ENGINE_HAS_GATEWAY"
-
 LOOPBACK = "127.0.0.1"
 REFUSED = 2
 """The exit code of a command line that SGLang's parser rejects."""
@@ -75,7 +73,7 @@ def serve(argv: Sequence[str]) -> None:
         if admin_key and not sglang_keys.needs_to_know_admin_key():
             sglang_keys.require_admin_key(admin_key)
         if api_key:
-            sglang_keys.require_key(api_key, admin_key, for_gateway=GATEWAY_ENV in os.environ)
+            sglang_keys.require_key(api_key, admin_key)
         sglang_stages.collect_from_stages(args.pp_size)  # type: ignore[attr-defined]
         sglang_pulse.add_pulses()
         add_images()

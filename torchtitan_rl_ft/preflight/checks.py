@@ -56,7 +56,6 @@ RULES = (
     lora.problems,
     engines.serving,
     engines.secrets,
-    engines.router,
     engines.external_engines,
     engine_packages.memory_saver,
     engine_packages.transfer_backend,

@@ -46,7 +46,6 @@ def _unsupported(job: Resolved) -> Iterator[tuple[str, str]]:
         ("tools, environments or agents", config.environment.key, config.environment.key),
         ("a teacher", "rl.teacher", config.rl.teacher),
         ("external engines", "rollout.external_urls", rollout.external_urls),
-        ("the gateway", "rollout.router", rollout.router != "own"),
         ("context parallelism", degree, job.get(degree) > 1),
     ):
         if used:

@@ -17,7 +17,6 @@ from torchtitan_rl_ft.config.derived.groups import engine_groups, takes_versions
 from torchtitan_rl_ft.config.sections import RolloutSection
 from torchtitan_rl_ft.engines.adoption import Inheritance, highest_held, inherit
 from torchtitan_rl_ft.engines.colocation import Colocation
-from torchtitan_rl_ft.engines.deregistration import Deregistration
 from torchtitan_rl_ft.engines.groups import slot_plans
 from torchtitan_rl_ft.engines.health_times import HealthTimes, limits_of
 from torchtitan_rl_ft.engines.launch import EngineCommands
@@ -37,7 +36,6 @@ from torchtitan_rl_ft.liveness import clock
 from torchtitan_rl_ft.rpc import RouteRefusal
 from torchtitan_rl_ft.rpc.serving import Usage
 from torchtitan_rl_ft.run_folder import RunFolder
-from torchtitan_rl_ft.serving.gateway.gateway import Gateway, GatewayProgram, smg_program
 from torchtitan_rl_ft.serving.policy.frozen import require_checkpoint
 from torchtitan_rl_ft.serving.policy.published import PublishedVersions
 from torchtitan_rl_ft.serving.policy.weight_server import ServerSetup
@@ -68,7 +66,6 @@ class ServingService:
         *,
         engines_file: Path | None = None,
         servers: ServerSetup | None = None,
-        gateway_program: GatewayProgram = smg_program,
         randomness: random.Random | None = None,
         parking: ParkingTimes | None = None,
         launcher: ProcessLauncher | None = None,
@@ -93,7 +90,6 @@ class ServingService:
             prober=Prober(limits_of(rollout, on_cpu=commands.on_cpu), events),
             records=self._records,
             changes=self._changes,
-            deregistration=Deregistration(events),
             parking=parking or ParkingTimes.of(),
             process_launcher=launcher or LocalLauncher(),
         )
@@ -104,30 +100,13 @@ class ServingService:
         self.lending = Lending(self.pool.slots, self._shared, self._lent_slots)
         self.weight_servers = WeightServers(servers, self._shared) if servers else None
         self.versions = PublishedVersions(self._shared, self.pool, self.weight_servers)
-        self.gateway = self._make_gateway(gateway_program) if rollout.router == "smg" else None
-        self.sampler = Sampler(self.pool, self._shared, self.gateway, randomness)
+        self.sampler = Sampler(self.pool, self._shared, randomness)
         self._reported = self.sampler.status()
 
     def _installer(self, slot: int) -> Installer:
         servers, rollout = self.weight_servers, self._rollout
         transport = NodeTransport(servers, slot) if servers else DiskTransport()
         return Installer(transport, rollout.pause_mode, rollout.install_timeout_s)
-
-    def _make_gateway(self, program: GatewayProgram) -> Gateway:
-        """The gateway routes to the engines that serve the policy."""
-        shared, pool = self._shared, self.pool
-        gateway = Gateway(
-            lambda: shared.folder,
-            shared.events,
-            shared.http,
-            shared.changes,
-            lambda: pool.serving(shared.version),
-            program,
-            parking=lambda: shared.parking,
-            engine_key=lambda: shared.records.api_key,
-        )
-        pool.on_deregister(gateway.forget)
-        return gateway
 
     # Start and stop ---------------------------------------------------------------------------
 
@@ -147,7 +126,7 @@ class ServingService:
         ]
         lent_slots = self._lent_slots.read()
         found = await self._inherit(lent_slots)
-        for part in (self.gateway, self.weight_servers, self._shared.prober):
+        for part in (self.weight_servers, self._shared.prober):
             if part is not None:
                 self._background.append(asyncio.create_task(part.run()))
         self._scaling.finish_removals(record.slot for record, _ in found.rejected)
@@ -222,8 +201,6 @@ class ServingService:
 
     def _retry_parked(self) -> None:
         self.pool.retry_parked()
-        if self.gateway is not None:
-            self.gateway.policy.retry_now()
         if self.weight_servers is not None:
             self.weight_servers.retry_parked()
 
@@ -241,7 +218,7 @@ class ServingService:
         for task in self._frozen:
             task.cancel()
         await self.pool.close()
-        for task in self._background:  # engines leave the gateway before it stops
+        for task in self._background:
             task.cancel()
         await asyncio.gather(*self._background, return_exceptions=True)
         if self.weight_servers is not None:
@@ -305,7 +282,6 @@ class ServingService:
             "proof": target.proof.kind if target is not None else None,
             "dtype": self.versions.dtype,
             "groups": self.pool.groups(),
-            "gateway": self.gateway.to_json() if self.gateway is not None else None,
             "transport": "disk" if servers is None else "nixl",
             "relays": [] if servers is None else [server.to_json() for server in servers.all],
             "engines": [slot.to_json() for slot in self.pool.slots],

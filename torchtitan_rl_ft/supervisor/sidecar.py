@@ -1,4 +1,4 @@
-"""A supervised helper server of the serving role, such as the gateway or a weight server."""
+"""A supervised helper server of the serving role, such as a weight server."""
 
 from __future__ import annotations
 

@@ -56,6 +56,7 @@ RETIRED: dict[str, str] = {
 }
 
 DELETED = {
+    "rollout.router": "remove it. The built-in router serves every job",
     "rl.max_reward_failures": (
         'remove it. If the model makes your code fail, set environment.error_reward = "lowest"'
     ),

@@ -224,10 +224,6 @@ class RolloutSection:
     """separate: trainers and engines have their own devices. colocated: they take turns on the
     same devices, and each side frees its memory for the other (docs/reference/colocation.md)."""
 
-    router: Literal["own", "smg"] = "own"
-    """What routes requests to engines. own: the built-in router. smg: the SGLang gateway, from the
-    package smg."""
-
     stream_interval_tokens: PositiveInt = 32
     """Tokens between an engine's updates on a running request, and so the most that a sample loses
     when the engine dies. Requests for at most this many tokens are not streamed."""

@@ -64,9 +64,6 @@ def on_ray(job: CheckedJob) -> Iterator[str]:
     if sections.fault_tolerance.heal_address:
         rule = "on Ray each replica group uses the address of its node; remove heal_address"
         yield job.broken(rule, "fault_tolerance.heal_address", LAUNCHER)
-    if rollout.router == "smg" and rollout.external_urls and job.whole_plan.count("engine"):
-        rule = "on Ray the gateway would send the key of the job's engines to the external ones"
-        yield job.broken(f'{rule}; use "own"', "rollout.router", "rollout.external_urls")
     for rule in dict.fromkeys(_engine_arguments(rollout)):
         yield job.broken(rule, LAUNCHER)
 

@@ -1,4 +1,4 @@
-"""The engines, the router in front of them, and the serving session."""
+"""The engines and the serving session."""
 
 from __future__ import annotations
 
@@ -35,23 +35,6 @@ def secrets(job: CheckedJob) -> Iterator[str]:
         yield (
             f"otel.endpoint contains a user or password: {NO_SECRETS}; set "
             "OTEL_EXPORTER_OTLP_HEADERS in the environment"
-        )
-
-
-def router(job: CheckedJob) -> Iterator[str]:
-    rollout = job.resolved.sections.rollout
-    if rollout.router != "smg":
-        return
-    if not job.machine.has_module("smg"):
-        yield job.broken(
-            "smg is not installed: pip install smg==1.13.0 (or the extra torchtitan_rl_ft[smg])",
-            "rollout.router",
-        )
-    if any(g.role in ("prefill", "decode") for g in engine_groups(rollout)):
-        yield job.broken(
-            'the smg gateway does not support prefill and decode groups; use router = "own"',
-            "rollout.router",
-            "rollout.groups",
         )
 
 

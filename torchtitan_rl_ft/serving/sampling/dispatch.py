@@ -17,11 +17,10 @@ from torchtitan_rl_ft.engines.pair import Server
 from torchtitan_rl_ft.engines.pool import EnginePool
 from torchtitan_rl_ft.liveness.stall_limit import stall_limit
 from torchtitan_rl_ft.planning.sample_costs import pass_cost
-from torchtitan_rl_ft.serving.gateway.gateway import Gateway
 from torchtitan_rl_ft.serving.sampling.affinity import Affinity
 from torchtitan_rl_ft.serving.sampling.balancer import Balancer
 from torchtitan_rl_ft.serving.sampling.engine_pace import MAX_WEIGHT
-from torchtitan_rl_ft.serving.sampling.lanes import Destination, Lane, LaneRequest
+from torchtitan_rl_ft.serving.sampling.lanes import Lane, LaneRequest
 from torchtitan_rl_ft.serving.sampling.placement import EngineLoad
 from torchtitan_rl_ft.serving.sampling.suspects import Isolation, SuspectPrompt
 from torchtitan_rl_ft.serving.sampling.work import RoutedWork
@@ -59,20 +58,19 @@ class Dispatcher:
         self,
         pool: EnginePool,
         changes: Changes,
-        gateway: Gateway | None,
         clock: Callable[[], float],
         installing: Callable[[str], int],
         balancer: Balancer,
     ) -> None:
-        self._pool, self._changes, self._gateway, self._clock = pool, changes, gateway, clock
+        self._pool, self._changes, self._clock = pool, changes, clock
         # `_wake` wakes the work that waits in `admit`. It has its own scope of changes, so that it
         # does not also wake the task of every engine.
         self._wake = changes.scope().notify
         self._installing, self._balancer = installing, balancer
         self._lines: dict[tuple[str, Isolation], asyncio.Lock] = defaultdict(asyncio.Lock)
-        self._lanes: dict[int | None, Lane] = defaultdict(Lane)
+        self._lanes: dict[int, Lane] = defaultdict(Lane)
         """The lane, which tracks the requests in flight, of each unit (an engine, or prefill and
-        decode engines that work together). The key None stands for the gateway."""
+        decode engines that work together)."""
 
         self._reserved: dict[str, Lane] = {}
         """For each engine group, the lane of the engine that gets no new work, so that a prompt
@@ -171,10 +169,9 @@ class Dispatcher:
 
     def _remember(self, attempt: LaneRequest) -> None:
         """Record which engine caches the attempt's episodes, so that their next turns go there."""
-        prefixes, engines = attempt.work.prefixes, attempt.destination.engines
-        if prefixes and engines:
+        if prefixes := attempt.work.prefixes:
             # A prefill/decode pair goes by the slot of its decode engine, which is listed last.
-            self._affinity.remember(prefixes, engines[-1])
+            self._affinity.remember(prefixes, attempt.destination.engines[-1])
 
     def _look_at_pool(self, group: str) -> tuple[list[Server], int]:
         """Return the group's serving engines, and the number of its engines that are installing.
@@ -187,9 +184,8 @@ class Dispatcher:
             idle_time.servers, idle_time.installing = servers, installing
         return servers, installing
 
-    def _lane(self, destination: Destination) -> Lane:
-        engines = destination.engines
-        return self._lanes[engines[0].plan.unit if engines else None]
+    def _lane(self, destination: Server) -> Lane:
+        return self._lanes[destination.engines[0].plan.unit]
 
     def _should_hold(self, work: RoutedWork, servers: Sequence[Server], installing: int) -> bool:
         """Return whether `work` should wait for engines that are still installing a version.
@@ -206,7 +202,7 @@ class Dispatcher:
             return False
         running = sum(server.in_flight for server in servers)
         share = (running + self._waiting_samples[work.request.group]) / (len(servers) + installing)
-        can_leave = (work.interruptible or not work.streamed) and self._gateway is None
+        can_leave = work.interruptible or not work.streamed
         head_start = self._balancer.head_start(work)
         for server in servers:
             if server.in_flight * self._weight(server) < share:
@@ -226,10 +222,9 @@ class Dispatcher:
     ) -> LaneRequest | None:
         """Choose an engine for `work` and book room on it. Return None if none can take it now.
 
-        New work goes through the gateway, if that can be used. Otherwise, work that need not be
-        isolated prefers the engine that the balancer is moving it to, then the engine that has
-        cached its episode, and then the engine with the least load. A suspected prompt avoids the
-        slots on which it has failed.
+        Work that need not be isolated prefers the engine that the balancer is moving it to, then
+        the engine that has cached its episode, and then the engine with the least load. A suspected
+        prompt avoids the slots on which it has failed.
         """
         if not servers:
             return None
@@ -237,14 +232,6 @@ class Dispatcher:
         now_s = self._clock()
         avoid = suspect.slots if suspect else ()
         samples = len(work.missing)
-        gateway = None
-        if suspect is None and work.target is None:
-            gateway = self._usable_gateway(group, servers, now_s)
-        if gateway is not None:
-            listed = gateway.listed_of(e for server in servers for e in server.engines)
-            if not listed:
-                return None
-            return self._book(work, gateway.route(listed, *prefixes[-1:]), None, samples)
         if suspect is None and samples > 1:
             samples = self._balancer.samples_per_engine(work, len(servers) + installing)
         added = pass_cost(samples, work.context_tokens(samples))
@@ -280,7 +267,7 @@ class Dispatcher:
             found = choose(self._emptied(group, servers, avoid), (), has_room)
         if found is None:
             return None
-        return self._book(work, found, found.slot, samples, suspect, isolation)
+        return self._book(work, found, samples, suspect, isolation)
 
     def _admits(self, lane: Lane, isolation: Isolation) -> bool:
         """Return whether the engine of `lane` may take an attempt with this `isolation`, given the
@@ -298,11 +285,10 @@ class Dispatcher:
     def _book(
         self,
         work: RoutedWork,
-        destination: Destination,
-        slot: int | None,
+        destination: Server,
         samples: int,
-        suspect: SuspectPrompt | None = None,
-        isolation: Isolation = Isolation.NONE,
+        suspect: SuspectPrompt | None,
+        isolation: Isolation,
     ) -> LaneRequest:
         """Book room on `destination` for as many `samples` as fit, and return the attempt."""
         lane, now_s = self._lane(destination), self._clock()
@@ -311,7 +297,6 @@ class Dispatcher:
         attempt = LaneRequest(
             work=work,
             destination=destination,
-            slot=slot,
             lane=lane,
             samples=admitted,
             suspect=suspect,
@@ -359,23 +344,6 @@ class Dispatcher:
         receives = has_room and self._balancer.may_receive(server)
         return EngineLoad(server.slot, server.in_flight, load, self._weight(server), receives)
 
-    def _usable_gateway(
-        self, group: str, servers: Sequence[Server], now_s: float
-    ) -> Gateway | None:
-        """Return the gateway if new work may go through it now, or else None.
-
-        The gateway cannot be told to avoid an engine. So it is bypassed while any engine is
-        overloaded, slow, or needed to isolate a suspected prompt.
-        """
-        gateway = self._gateway
-        if gateway is None or group != POLICY or gateway.policy.parked or self._reserved:
-            return None
-        if any(lane.trial or lane.window(now_s) for lane in self._lanes.values()):
-            return None
-        if any(self._weight(server) > 1 for server in servers):
-            return None
-        return gateway
-
     def _emptied(
         self, group: str, servers: Sequence[Server], avoid: Collection[int]
     ) -> list[Server]:
@@ -394,9 +362,6 @@ class Dispatcher:
         if self._reserved.get(group) is not lane:
             self._reserved[group] = lane
             self._wake()
-        # A request through the gateway may be on this engine, until its response names another
-        # engine.
-        unrouted = any(not a.destination.engines for a in self._lanes[None].attempts)
-        if lane.attempts or server.in_flight or unrouted:
+        if lane.attempts or server.in_flight:
             return []
         return [server]

@@ -167,8 +167,7 @@ class EnginePace:
         if version > self._version:
             self._end_step()
             self._version, self._was_idle = version, False
-        meters = [self._meter(e) for e in destination.engines] or self._meters.values()
-        passes_before = {meter.number: meter.passes for meter in meters}
+        passes_before = {m.number: m.passes for m in map(self._meter, destination.engines)}
 
         def heard(leg: Leg, new: int) -> None:
             # For a prefill/decode pair, the work is counted on the decode engine, which comes last.

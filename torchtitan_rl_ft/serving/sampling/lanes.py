@@ -9,7 +9,6 @@ from typing import NamedTuple
 from torchtitan_rl_ft.concurrency.repeats import doubling
 from torchtitan_rl_ft.engines.pair import Server
 from torchtitan_rl_ft.engines.samples import Leg
-from torchtitan_rl_ft.serving.gateway.route import GatewayRoute
 from torchtitan_rl_ft.serving.sampling.suspects import Isolation, SuspectPrompt
 from torchtitan_rl_ft.serving.sampling.work import RoutedWork
 
@@ -18,8 +17,6 @@ FIRST_PAUSE_S, LONGEST_PAUSE_S = 0.05, 1.0
 
 RELAX_S, RELAX_STEPS = 2.0, 10
 """A window doubles after each such time without a refusal, and ends after this many."""
-
-Destination = Server | GatewayRoute
 
 
 class Move(NamedTuple):
@@ -35,9 +32,7 @@ class LaneRequest:
     """An *attempt*: some samples of one request, on one destination."""
 
     work: RoutedWork
-    destination: Destination
-    slot: int | None
-    """None if the gateway chooses the engine."""
+    destination: Server
     lane: Lane
     samples: int
     suspect: SuspectPrompt | None
@@ -61,6 +56,10 @@ class LaneRequest:
     moves: dict[Leg | None, Move] = field(default_factory=dict)
     """The legs that were asked to move. None stands for the whole attempt."""
 
+    @property
+    def slot(self) -> int:
+        return self.destination.slot
+
     def withdraw(self) -> None:
         """Close the connection, which removes the request from the engine."""
         if self.answer is not None:
@@ -68,7 +67,7 @@ class LaneRequest:
 
 
 class Lane:
-    """One engine, one prefill/decode unit, or the gateway.
+    """One engine, or one prefill/decode unit.
 
     SGLang does not wait for room in its queue: it refuses each sample that does not fit. After a
     refusal, a window limits the samples that have no token yet. Running samples do not count, so

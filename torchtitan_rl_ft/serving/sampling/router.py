@@ -41,8 +41,6 @@ from torchtitan_rl_ft.samples import (
     RequestRejected,
     Sample,
 )
-from torchtitan_rl_ft.serving.gateway.gateway import Gateway
-from torchtitan_rl_ft.serving.gateway.process import LONGEST_REQUEST_S
 from torchtitan_rl_ft.serving.sampling.balancer import Balancer
 from torchtitan_rl_ft.serving.sampling.continuation import (
     can_continue,
@@ -68,6 +66,9 @@ MAX_ABORTS = 16
 An abort does not count if the attempt produced a token, or if it was merely waiting in the engine's
 queue during a weight update.
 """
+
+LONGEST_REQUEST_S = 24 * 3600
+"""The HTTP client's limit for an attempt. What ends one in practice is a lack of progress."""
 
 OVERLOAD_STATUSES = frozenset({408, 429, 503})
 """The HTTP statuses that mean that the engine is overloaded, and not that the request is bad."""
@@ -110,7 +111,6 @@ class Router:
         engine_timeout_s: float,
         interval_tokens: int,
         stops: Mapping[str, Collection[int]],
-        gateway: Gateway | None = None,
         clock: Callable[[], float] = clock.now,
         installing: Callable[[str], int] = lambda group: 0,
     ) -> None:
@@ -119,7 +119,7 @@ class Router:
         self._pace = EnginePace(events, clock)
         self._suspects = Suspects()
         self._balancer = Balancer(clock, self._pace.weight, self._suspects)
-        self._dispatcher = Dispatcher(pool, changes, gateway, clock, installing, self._balancer)
+        self._dispatcher = Dispatcher(pool, changes, clock, installing, self._balancer)
         self.idle_time = self._balancer.idle_time
         self._reported_refusals = 0
         self._reported_s = -math.inf
@@ -461,7 +461,6 @@ class Router:
             if not isinstance(index, int) or not 0 <= index < len(legs):
                 raise AnswerInvalid(f"{engine.name}: sample {index!r} was not asked for")
             leg, now_s = legs[index], self._clock()
-            leg.engine = engine.name
             if new := leg.take(message):
                 self.drawn_tokens += new
                 heard_s[group] = lane.heard_s = attempt.heard_s = now_s

@@ -25,7 +25,6 @@ from torchtitan_rl_ft.models.served_model import vocabulary_size
 from torchtitan_rl_ft.models.tokenizer import load_tokenizer
 from torchtitan_rl_ft.models.vision import vision_of
 from torchtitan_rl_ft.samples import GenerateRequest, RequestFailed, RequestRejected, Sample
-from torchtitan_rl_ft.serving.gateway.gateway import Gateway
 from torchtitan_rl_ft.serving.sampling.affinity import prefixes_of
 from torchtitan_rl_ft.serving.sampling.continuation import can_continue, stop_tokens
 from torchtitan_rl_ft.serving.sampling.progress import Progress
@@ -39,7 +38,6 @@ class Sampler:
     """Generates the samples of requests on a pool of engines. The serving role has one.
 
     Args:
-        gateway: SGLang's gateway, if the job routes requests through it.
         randomness: The source of seeds for requests that bring none.
     """
 
@@ -47,7 +45,6 @@ class Sampler:
         self,
         pool: EnginePool,
         shared: Shared,
-        gateway: Gateway | None,
         randomness: random.Random | None = None,
     ) -> None:
         rollout, launcher = shared.rollout, shared.commands
@@ -69,7 +66,6 @@ class Sampler:
             rollout.request_timeout_s,
             rollout.stream_interval_tokens,
             self._end_ids,
-            gateway,
             installing=pool.installing,
         )
 
@@ -150,10 +146,10 @@ class Sampler:
         if vision is None:
             raise RequestRejected("input_ids has an image, but the model takes none")
         regular = all(takes_versions(g) and g.role not in ("prefill", "decode") for g in groups)
-        if not regular or rollout.external_urls or rollout.router == "smg":
+        if not regular or rollout.external_urls:
             raise RequestRejected(
                 "input_ids has an image, which cannot go to frozen, external, prefill or decode "
-                "engines, or through the gateway"
+                "engines"
             )
         if min(ids[score_from - 1 :]) < 0:
             raise RequestRejected(

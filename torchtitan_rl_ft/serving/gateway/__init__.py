@@ -1,1 +1,0 @@
-"""The optional SGLang gateway in front of the engines (`rollout.router = "smg"`)."""
