@@ -41,8 +41,10 @@ from benchmarks.report import Aim, aims_json, finish, options, store
 
 from torchtitan_rl_ft.config.sections.weights import WeightsSection
 from torchtitan_rl_ft.models.tiny import make_tiny_model
+from torchtitan_rl_ft.trainer.group_link import GroupLink
+from torchtitan_rl_ft.trainer.publishing.folders import write_folder
 from torchtitan_rl_ft.version import Version
-from torchtitan_rl_ft.weights.publisher import publish
+from torchtitan_rl_ft.weights.shards import plan_of
 
 HOP, TCP_HOP, HUGE_HOP = "weight servers", "weight servers, tcp", "weight servers, huge pages"
 BARE, TCP_BARE = "bare library", "bare library, tcp"
@@ -86,17 +88,19 @@ def other_ways(nbytes: int, receivers: int, folder: Path) -> dict[str, Callable[
 
 
 def disk_stall_s(tensors: dict[str, torch.Tensor], folder: Path, repeats: int) -> list[float]:
-    """What a trainer waits for when it writes a policy folder: gathered, hashed, durable."""
+    """What a trainer waits for when it writes a policy folder: hashed and durable."""
     assets = make_tiny_model(folder / "assets", 0)
-    took = []
+    link, took = GroupLink(), []
+    plan = plan_of(tensors, 0, link.gather)
     for step in range(repeats):
         began = time.monotonic()
-        publish(
+        write_folder(
+            link,
+            plan,
             tensors,
             Version(step, ""),
             target=folder / f"policy-{step % 2}",
             assets=assets,
-            on_writer=lambda call: call(),
             buffer_bytes=1 << 28,
         )
         took.append(time.monotonic() - began)

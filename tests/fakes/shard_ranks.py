@@ -39,7 +39,7 @@ from torchtitan_rl_ft.trainer.group_link import GroupLink
 from torchtitan_rl_ft.trainer.publishing.export_writer import ExportWriter
 from torchtitan_rl_ft.trainer.publishing.publisher import PolicyPublisher, PublishSettings
 from torchtitan_rl_ft.version import Version
-from torchtitan_rl_ft.weights.publisher import NonFiniteWeights
+from torchtitan_rl_ft.weights.shard_writer import NonFiniteWeights
 from torchtitan_rl_ft.weights.shards import local_tensor
 
 RANKS = 4

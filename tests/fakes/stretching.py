@@ -123,14 +123,17 @@ def _patch_checkpoints(module):
     _slow(module.FileSystemReader, "_slice_file", "restore")
 
 
-def _patch_folders(module):
-    _before(module, "image_of", lambda tensors, *_: _pieces.update(publish=len(tensors)))
-    _slow(module, "SyncingWriter", "publish")
+def _patch_files(module):
+    """Exports and versions on disk have the same writer."""
 
+    def work_in(folder):
+        return "publish" if folder.parent.name == "weights" else "export"
 
-def _patch_exports(module):
-    _before(module, "Layout", lambda specs, *_: _pieces.update(export=len(specs)))
-    _slow(module, "_write_at", "export")
+    def count(_, folder, image, *rest):
+        _pieces[work_in(folder)] = len(image.tensors)
+
+    _before(module.WeightFiles, "__init__", count)
+    _before(module, "_write_at", lambda path, *_: _delay(work_in(path.parent)))
 
 
 def _patch_heals(module):
@@ -158,12 +161,11 @@ def _set_constant(name, value, module):
 _PATCHES = {
     "sglang.srt.managers.scheduler": lambda m: _slow(m.Scheduler, "run_batch", "generate"),
     "torch.distributed.checkpoint.filesystem": _patch_checkpoints,
-    "torchtitan_rl_ft.weights.publisher": _patch_folders,
     "torchtitan_rl_ft.weights.shard_writer": lambda m: _slow(m, "_write_chunk", "publish"),
     "torchtitan_rl_ft.trainer.publishing.uploads": lambda m: _count(
         m.Uploader, "write", "publish", list
     ),
-    "torchtitan_rl_ft.trainer.publishing.export_writer": _patch_exports,
+    "torchtitan_rl_ft.trainer.publishing.weight_files": _patch_files,
     "torchtitan_rl_ft.trainer.losses.logprobs": lambda m: _slow(m, "row_logprobs", "score"),
     "torchtitan_rl_ft.trainer.replica.state_transport": _patch_heals,
     "torchtitan_rl_ft.trainer.step.attempt": lambda m: _before(

@@ -54,7 +54,7 @@ from torchtitan_rl_ft.trainer.errors import HealFailed  # noqa: E402
 from torchtitan_rl_ft.trainer.replica.state_transport import StateTransport  # noqa: E402
 from torchtitan_rl_ft.trainer.rl_trainer import RLFaultTolerantTrainer  # noqa: E402
 from torchtitan_rl_ft.trainer.step.phases import PhaseClock  # noqa: E402
-from torchtitan_rl_ft.weights.publisher import image_of  # noqa: E402
+from torchtitan_rl_ft.weights.shards import plan_of  # noqa: E402
 
 
 def digest(tensors: dict[str, torch.Tensor]) -> str:
@@ -160,7 +160,7 @@ def policy(trainer: RLFaultTolerantTrainer) -> str:
     state = {k: v for part in trainer.model_parts for k, v in part.state_dict().items()}
     tensors = trainer._adapter.to_hf(state)
     wholes = {n: t.full_tensor() if isinstance(t, DTensor) else t for n, t in tensors.items()}
-    digest = hashlib.sha256(image_of(wholes, None).header)
+    digest = hashlib.sha256(plan_of(wholes, 0, lambda own: [own]).image.header)
     for name in sorted(wholes):
         digest.update(wholes[name].detach().contiguous().cpu().numpy().tobytes())
     return digest.hexdigest()

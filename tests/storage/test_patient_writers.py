@@ -214,7 +214,9 @@ import torch, torch.distributed.checkpoint as dcp
 from safetensors.torch import load_file
 from torchtitan_rl_ft.trainer.checkpoint.storage import Writer
 from torchtitan_rl_ft.version import Version
-from torchtitan_rl_ft.weights.publisher import publish
+from torchtitan_rl_ft.trainer.group_link import GroupLink
+from torchtitan_rl_ft.trainer.publishing.folders import write_folder
+from torchtitan_rl_ft.weights.shards import plan_of
 state = {name: torch.arange(100_000.0) + i for i, name in enumerate('abc')}
 def check(name):
     found = {name: torch.zeros(100_000) for name in state}
@@ -224,8 +226,8 @@ def check(name):
     for code in (
         "dcp.save(state, storage_writer=Writer(run / 's')); check('s')",
         "dcp.async_save(state, storage_writer=Writer(run / 'a')).result(); check('a')",
-        "publish(state, Version(1, 'a'), target=run / 'w', assets=run, on_writer=lambda f: f(), "
-        "buffer_bytes=1)\n"
+        "write_folder(GroupLink(), plan_of(state, 0, lambda own: [own]), state, Version(1, 'a'), "
+        "target=run / 'w', assets=run, buffer_bytes=1)\n"
         "torch.testing.assert_close(load_file(run / 'w/model.safetensors'), state, rtol=0, atol=0)",
     ):
         assert "No space left" in child.outlast(code, filled(folder, room=600_000))

@@ -13,8 +13,8 @@ from torchtitan_rl_ft.rpc.client import RoleRefused, RoleUnreachable
 from torchtitan_rl_ft.version import Version
 from torchtitan_rl_ft.weights import limits
 from torchtitan_rl_ft.weights.manifest import read_and_verify
-from torchtitan_rl_ft.weights.publisher import NonFiniteWeights
 from torchtitan_rl_ft.weights.server import launch
+from torchtitan_rl_ft.weights.shard_writer import NonFiniteWeights
 
 
 @pytest.fixture

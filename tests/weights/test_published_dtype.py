@@ -16,7 +16,7 @@ from torchtitan_rl_ft.roles import serving
 from torchtitan_rl_ft.serving.policy.published import PublishedVersions
 from torchtitan_rl_ft.version import Version
 from torchtitan_rl_ft.weights.manifest import read_and_verify
-from torchtitan_rl_ft.weights.publisher import NonFiniteWeights
+from torchtitan_rl_ft.weights.shard_writer import NonFiniteWeights
 
 
 def job(**values):

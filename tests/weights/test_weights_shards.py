@@ -218,7 +218,7 @@ def test_a_layout_that_leaves_bytes_out_is_refused():
         return [value - 4] if isinstance(value, int) else [value]
 
     uploader = Uploader(SimpleNamespace(rank=0, gather=gather), 1 << 20)
-    with pytest.raises(ShardsUnclear, match=r"12 bytes instead of 16.*rollout\.weight_transport"):
+    with pytest.raises(ShardsUnclear, match=r"12 bytes instead of 16$"):
         uploader.plan({"a": torch.zeros(4)})
 
 

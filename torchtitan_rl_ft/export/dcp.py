@@ -21,7 +21,7 @@ from torchtitan_rl_ft.models.titan import titan_names
 from torchtitan_rl_ft.models.wrapper_experts import expert_matrix
 from torchtitan_rl_ft.platform.dcp_reading import Planner, Reader
 from torchtitan_rl_ft.weights.carried import carried_tensors
-from torchtitan_rl_ft.weights.publisher import chunks
+from torchtitan_rl_ft.weights.shard_writer import chunks
 from torchtitan_rl_ft.weights.shards import DTYPES, dtype_of
 
 BUFFER_BYTES = 256 * 2**20

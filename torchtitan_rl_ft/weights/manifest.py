@@ -1,9 +1,9 @@
 """The manifest of a policy folder: its tensors and their checksums.
 
-A folder is complete once it contains `manifest.json`, which is written last. On disk each tensor
-has a sha256. In a weight server each tensor is split into chunks with an XXH3-128 checksum, which
-is about 13 times as fast and lets every rank hash its own shard. Checksums guard against
-accidents, not against an attacker who has the run's secret.
+A folder is complete once it contains `manifest.json`, which is written last. Each tensor of a
+published version is split into chunks with an XXH3-128 checksum, so that every rank can hash its
+own shard. A tensor of any other folder has one sha256, which is about 13 times as slow. Checksums
+guard against accidents, not against an attacker who has the run's secret.
 """
 
 from __future__ import annotations

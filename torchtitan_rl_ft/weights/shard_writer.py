@@ -1,8 +1,8 @@
 """Writes a rank's shards into a version's safetensors file (its *image*), as a `ShardPlan` says.
 
-`write_shards` writes into shared memory for a publish, and `store_shards` serves exports to disk.
+`write_shards` writes into shared memory, and `store_shards` serves exports and versions on disk.
 Both cut the shards into chunks and cast each chunk on its own device. Threads on the host then
-write the chunks. For a publish, each chunk is also hashed, and checked for NaN and infinity.
+write the chunks. In shared memory, each chunk is also hashed, and checked for NaN and infinity.
 """
 
 from __future__ import annotations
@@ -17,15 +17,31 @@ from typing import NamedTuple, TypeVar
 
 import numpy as np
 import torch
+from torch.distributed.tensor import DTensor
 
 from torchtitan_rl_ft.platform.copies import on_host
 from torchtitan_rl_ft.weights.manifest import CHUNK_BYTES, HASH_THREADS, Chunk
-from torchtitan_rl_ft.weights.publisher import Merge, gathered, is_finite
 from torchtitan_rl_ft.weights.shards import DTYPES, Part, ShardPlan, local_tensor
 
 T = TypeVar("T")
 
 _TORCH_DTYPES = {name: dtype for dtype, name in DTYPES.items()}
+
+
+Merge = Callable[[dict[str, torch.Tensor]], dict[str, torch.Tensor]]
+"""A function that maps some named tensors to the values to publish, for example by merging a LoRA
+adapter into them. It must not communicate with other ranks."""
+
+
+class NonFiniteWeights(Exception):
+    """The tensor with the name `tensor` contains NaN or infinity."""
+
+    def __init__(self, tensor: str, where: str = "") -> None:
+        super().__init__(tensor, where)
+        self.tensor, self._where = tensor, where
+
+    def __str__(self) -> str:
+        return f"tensor {self.tensor!r} holds NaN or infinity{self._where}; not published"
 
 
 @dataclass
@@ -136,7 +152,7 @@ def _map_chunks(
                 break
             yield from cut(part, merged_shard(part.name))
         parts = {part.name: part for part in plan.gathered}
-        for name, full in gathered({name: tensors[name] for name in parts}, buffer_bytes, merge):
+        for name, full in _gathered({name: tensors[name] for name in parts}, buffer_bytes, merge):
             yield from cut(parts[name], full)
             on_progress()
 
@@ -176,3 +192,50 @@ def _copy(values: torch.Tensor, target: memoryview) -> None:
     This uses NumPy, because torch would start its own pool of threads in each writing thread.
     """
     np.copyto(np.frombuffer(target, np.uint8), values.view(torch.uint8).numpy())
+
+
+def _gathered(
+    tensors: Mapping[str, torch.Tensor], buffer_bytes: int, merge: Merge
+) -> Iterator[tuple[str, torch.Tensor]]:
+    """Gather the tensors in batches of `buffer_bytes`, and yield each full tensor with its name.
+
+    This is a collective. The names are sorted, so all ranks gather in the same order. All tensors
+    of a batch are requested before any is used, so that their all-gathers overlap.
+    """
+    for names in chunks(tensors, buffer_bytes):
+        yield from _gather(merge({name: tensors[name] for name in names}), names).items()
+
+
+def _gather(tensors: Mapping[str, torch.Tensor], names: list[str]) -> dict[str, torch.Tensor]:
+    shards = {name: tensors[name].detach() for name in names}
+    return {name: t.full_tensor() if isinstance(t, DTensor) else t for name, t in shards.items()}
+
+
+def is_finite(values: torch.Tensor) -> bool:
+    """Return whether `values` contains neither NaN nor infinity.
+
+    If the sum is finite, so is every value, and only that sum is read from the device. Otherwise
+    the sum may merely have overflowed, so the minimum and the maximum decide. `torch.isfinite`
+    would cost ten times as much.
+    """
+    if math.isfinite(values.sum().item()):
+        return True
+    return all(math.isfinite(x.item()) for x in torch.aminmax(values))
+
+
+def chunks(tensors: Mapping[str, torch.Tensor], buffer_bytes: int) -> Iterator[list[str]]:
+    """Yield the tensors' names in sorted order, in batches of at most `buffer_bytes`.
+
+    A tensor that is larger than that gets a batch of its own.
+    """
+    names: list[str] = []
+    size = 0
+    for name in sorted(tensors):
+        nbytes = tensors[name].numel() * tensors[name].element_size()
+        if names and size + nbytes > buffer_bytes:
+            yield names
+            names, size = [], 0
+        names.append(name)
+        size += nbytes
+    if names:
+        yield names

@@ -32,15 +32,14 @@ from torchtitan_rl_ft.run_folder import RunFolder
 from torchtitan_rl_ft.storage.pause import patiently
 from torchtitan_rl_ft.trainer.group_link import GroupLink
 from torchtitan_rl_ft.trainer.lora import Adapter, without_adapter
-from torchtitan_rl_ft.trainer.process import preemption
 from torchtitan_rl_ft.trainer.publishing.announcer import Announcer
+from torchtitan_rl_ft.trainer.publishing.folders import write_folder
 from torchtitan_rl_ft.trainer.publishing.uploads import Uploader
 from torchtitan_rl_ft.trainer.publishing.waiting import ask_slowly
 from torchtitan_rl_ft.trainer.titan import BaseStateDictAdapter, ModelWrapper
 from torchtitan_rl_ft.version import Version
 from torchtitan_rl_ft.weights.carried import carried_tensors
-from torchtitan_rl_ft.weights.publisher import Merge, image_of, publish
-from torchtitan_rl_ft.weights.scattered import Scattered
+from torchtitan_rl_ft.weights.shard_writer import Merge
 
 logger = logging.getLogger(__name__)
 
@@ -131,7 +130,7 @@ class PolicyPublisher:
 
         Raises:
             NonFiniteWeights: A tensor contains NaN or infinity.
-            ShardsUnclear: The model's sharding cannot be written into shared memory.
+            ShardsUnclear: The model's sharding is not supported.
             OSError: The version's folder cannot be written.
             RoleUnreachable: Serving or a weight server is not available. The caller may try again.
             RoleRefused: Serving rejected the version.
@@ -198,7 +197,7 @@ class PolicyPublisher:
         in_memory = self._settings.transport == "nixl"
         fields = self._upload(version, tensors, dtype, merge) if in_memory else None
         if fields is None:
-            fields = self._write_folder(version, tensors, dtype, merge, on_progress)
+            fields = self._write_folder(version, tensors, dtype, merge)
         if factors and self._settings.keeps_adapters:
             ask_slowly(self._link, lambda: self._store_adapter(version, factors), on_progress)
         return fields
@@ -233,39 +232,27 @@ class PolicyPublisher:
         }
 
     def _write_folder(
-        self,
-        version: Version,
-        tensors: Tensors,
-        dtype: torch.dtype | None,
-        merge: Merge | None,
-        on_progress: Callable[[], None],
+        self, version: Version, tensors: Tensors, dtype: torch.dtype | None, merge: Merge | None
     ) -> dict[str, Any]:
         """Write the version to disk, and return the arguments for `Announcer.announce`."""
-
-        def on_writer(call: Callable[[], Any]) -> Any:
-            preemption.check(self._link)
-            return ask_slowly(self._link, call, on_progress)
-
         name = f"step-{version.step}-{version.history_id[:8]}"
         # On a cluster, each start of a trainer has its own id (its epoch). With that in the name, a
         # trainer that returns from a lost node cannot overwrite its replacement's folder.
         if epoch := os.environ.get(EPOCH_ENV):
             name += f"-{epoch[:8]}"
         target = self._run.weights / name
-        group = Scattered(tensors, self._link.gather)
-        digest = publish(
-            group.tensors,
+        plan = self._uploader.plan(tensors, dtype)
+        digest = write_folder(
+            self._link,
+            plan,
+            tensors,
             version,
             target=target,
             assets=self._settings.assets,
-            on_writer=on_writer,
             buffer_bytes=self._settings.buffer_bytes,
-            dtype=dtype,
-            fill=group.fill,
-            prepare=merge or dict,
+            merge=merge or dict,
         )
-        nbytes = image_of(group.tensors, dtype).nbytes
-        return {"nbytes": nbytes, "path": str(target), "manifest_digest": digest}
+        return {"nbytes": plan.image.nbytes, "path": str(target), "manifest_digest": digest}
 
     def close(self) -> None:
         """Unmap the weight servers' shared memory from this process."""

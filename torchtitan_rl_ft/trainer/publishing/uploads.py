@@ -19,10 +19,9 @@ from torchtitan_rl_ft.trainer.process import heartbeat, preemption
 from torchtitan_rl_ft.version import Version
 from torchtitan_rl_ft.weights.manifest import Manifest
 from torchtitan_rl_ft.weights.messages import Upload, describe_uploads
-from torchtitan_rl_ft.weights.publisher import Merge, NonFiniteWeights
 from torchtitan_rl_ft.weights.server.memory import MappedFile
-from torchtitan_rl_ft.weights.shard_writer import write_shards
-from torchtitan_rl_ft.weights.shards import ShardPlan, ShardsUnclear, plan_of
+from torchtitan_rl_ft.weights.shard_writer import Merge, NonFiniteWeights, write_shards
+from torchtitan_rl_ft.weights.shards import ShardPlan, plan_of
 
 
 class Uploader:
@@ -42,10 +41,7 @@ class Uploader:
         not supported.
         """
         if dtype not in self._plans:
-            try:
-                self._plans[dtype] = plan_of(tensors, self._link.rank, self._link.gather, dtype)
-            except ShardsUnclear as e:
-                raise ShardsUnclear(f'{e}; set rollout.weight_transport = "disk"') from e
+            self._plans[dtype] = plan_of(tensors, self._link.rank, self._link.gather, dtype)
         return self._plans[dtype]
 
     def write(
@@ -89,10 +85,7 @@ class Uploader:
         by_rank, problems = zip(*self._link.gather((written, problem)), strict=True)
         for rank, written in enumerate(by_rank):
             if written.non_finite:
-                raise NonFiniteWeights(
-                    f"tensor {min(written.non_finite)!r} holds NaN or infinity (rank {rank}); "
-                    "not published"
-                )
+                raise NonFiniteWeights(min(written.non_finite), f" (rank {rank})")
         if any(problems):
             raise RoleUnreachable("; ".join(filter(None, problems)))
         return describe_uploads(version, plan.image, uploads, [w.chunks for w in by_rank])

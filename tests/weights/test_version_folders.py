@@ -1,6 +1,8 @@
 """Publishing a policy: the directory is whole or absent, and holds what the manifest says."""
 
+import errno
 import json
+import os
 from types import SimpleNamespace
 
 import pytest
@@ -8,9 +10,12 @@ import torch
 from safetensors.torch import load_file
 
 from torchtitan_rl_ft.models.tiny import make_tiny_model
+from torchtitan_rl_ft.trainer.group_link import GroupLink
+from torchtitan_rl_ft.trainer.publishing.folders import write_folder
 from torchtitan_rl_ft.version import Version
-from torchtitan_rl_ft.weights.manifest import read_and_verify
-from torchtitan_rl_ft.weights.publisher import NonFiniteWeights, publish
+from torchtitan_rl_ft.weights.manifest import CHUNK_BYTES, WeightsInvalid, read_and_verify
+from torchtitan_rl_ft.weights.shard_writer import NonFiniteWeights
+from torchtitan_rl_ft.weights.shards import plan_of
 
 
 def tensors(n=5):
@@ -18,17 +23,18 @@ def tensors(n=5):
     return {f"layer.{i}.weight": torch.randn(4, 3 + i, generator=g) for i in range(n)}
 
 
-def write(tmp_path, weights, step=3, token="ab" * 16, buffer_bytes=1 << 20, **kwargs):
+def write(tmp_path, weights, step=3, token="ab" * 16, buffer_bytes=1 << 20, dtype=None):
     assets = make_tiny_model(tmp_path / "model", 0)
     target = tmp_path / "weights" / f"step-{step}"
-    digest = publish(
+    link = GroupLink()
+    digest = write_folder(
+        link,
+        plan_of(weights, 0, link.gather, dtype),
         weights,
         Version(step, token),
         target=target,
         assets=assets,
-        on_writer=lambda call: call(),
         buffer_bytes=buffer_bytes,
-        **kwargs,
     )
     return SimpleNamespace(path=target, manifest_digest=digest)
 
@@ -69,7 +75,26 @@ def test_what_stood_there_is_replaced(tmp_path):
     assert [p.name for p in (tmp_path / "weights").iterdir()] == ["step-3"]
 
 
-def test_other_ranks_write_nothing(tmp_path):
-    args = {"target": tmp_path / "w" / "s", "assets": tmp_path}
-    publish(tensors(), Version(1, "x"), on_writer=lambda call: None, buffer_bytes=64, **args)
-    assert not (tmp_path / "w").exists()
+def test_a_failed_write_keeps_the_earlier_folder(tmp_path, monkeypatch):
+    done, pwrite = write(tmp_path, tensors(), token="00" * 16), os.pwrite
+
+    def only_headers(fd, data, offset):
+        if offset:
+            raise OSError(errno.EIO, "Input/output error")
+        return pwrite(fd, data, offset)
+
+    monkeypatch.setattr(os, "pwrite", only_headers)
+    with pytest.raises(OSError, match="Input/output error"):
+        write(tmp_path, tensors(), token="11" * 16)
+    assert read_and_verify(done.path).digest == done.manifest_digest
+    assert list((tmp_path / "weights").iterdir()) == [done.path]
+
+
+def test_a_flipped_byte_is_found_in_its_tensor(tmp_path):
+    done = write(tmp_path, tensors() | {"large": torch.ones(CHUNK_BYTES // 2)})
+    span = read_and_verify(done.path).image.tensors["large"]
+    with open(done.path / "model.safetensors", "r+b") as file:
+        file.seek(span.end - 1)
+        file.write(b"\0")
+    with pytest.raises(WeightsInvalid, match="tensor large differs"):
+        read_and_verify(done.path)
