@@ -6,14 +6,12 @@ from pathlib import Path
 
 import pytest
 
-from torchtitan_rl_ft.config.derived.session_identity import frozen
 from torchtitan_rl_ft.config.errors import ConfigError
-from torchtitan_rl_ft.config.resolve import resolve
+from torchtitan_rl_ft.config.resolve import Resolved, resolve
 from torchtitan_rl_ft.events.log import EventList
 from torchtitan_rl_ft.job.resuming import Resume
 from torchtitan_rl_ft.journal.store import Journal, NewGroup
 from torchtitan_rl_ft.models.tiny import make_tiny_model, tiny_tokenizer
-from torchtitan_rl_ft.preflight.checks import check
 from torchtitan_rl_ft.rewards.weighted import open_rewards
 from torchtitan_rl_ft.rollout.plugins import open_source
 from torchtitan_rl_ft.rollout.protocols import PluginContext, Response
@@ -24,14 +22,11 @@ DENSE, MOE = "qwen3_8b_math.toml", "qwen3_30b_a3b_math.toml"
 RELEASED = [
     file for release in RELEASES for file in sorted(release.folder.glob("configs/*_math.toml"))
 ]
-PLUG_IN = "--rl.data_source=torchtitan_rl_ft.rollout.tasks.math:MathProblems?path=data/math.jsonl"
+PLUG_IN = [
+    "--rl.data_source=torchtitan_rl_ft.upgrade.math_problems:MathProblems?path=data/math.jsonl",
+    "--data.path=",
+]
 ANSWERS = {r"\frac{1}{2}": "0.5", 7: "7", 1e-07: "10^{-7}", "(3, 4)": "(3,4)"}
-OTHER_CHANGES = (  # of these recipes since 0.2.0; they do not concern the data
-    *("rl.max_policy_age", "rl.clip_ratio_high", "rl.routing_replay"),
-    *("recovery.exit_signal_handler", "recovery.auto_continue_train"),
-    "recovery.checkpoint_interval_in_mins",
-)
-both_recipes = pytest.mark.parametrize("name", [DENSE, MOE])
 
 
 @pytest.fixture(autouse=True)
@@ -62,8 +57,13 @@ def job(file, *keys):
     return resolve([f"--job.config_file={file}", *fixed, *keys])
 
 
-def released(name, *keys):
-    return job(THIRD.folder / "configs" / name, *keys)
+def stored_by_its_release(file, *keys):
+    """The job of a recipe that was shipped as `file`."""
+    path = job(file, *keys).write()
+    stored = json.loads(path.read_text().replace(f"{file.parent}/", ""))
+    del stored["format"]
+    path.write_text(json.dumps(stored))
+    return Resolved.read(path)
 
 
 def context():
@@ -80,15 +80,13 @@ def every_prompt(resolved):
 
 
 def differences(one, other):
-    keys = one.origins.keys() - {"job.config_file", *OTHER_CHANGES}
+    keys = one.origins.keys() - {"job.config_file"}
     return {key for key in keys if one.get(key) != other.get(key)}
 
 
 def begin_run(resolved):
-    """Store the job and a journal that has drawn prompts. Returns the source at that position."""
+    """Store a journal that has drawn prompts. Returns the source at that position."""
     opened = source(resolved)
-    resolved.run_folder.path.mkdir()
-    resolved.write()
     with Journal.open(resolved.run_folder.journal, events=EventList()) as journal:
         groups = [NewGroup({"text": prompt.text}) for prompt in opened.next(5)]
         journal.issue(groups, opened.state_dict())
@@ -100,7 +98,7 @@ def begin_run(resolved):
 async def test_the_reward_scores_as_the_released_one():
     assert job(MOE).get("rl.reward") == job(DENSE).get("rl.reward")
     texts = {prompt.answer: text for text, prompt in every_prompt(job(DENSE)).items()}
-    for resolved in job(DENSE), released(DENSE):
+    for resolved in job(DENSE), stored_by_its_release(THIRD.folder / "configs" / DENSE):
         prompts, rewards = every_prompt(resolved), await open_rewards(resolved, context(), print)
         try:
             for answer, right in ANSWERS.items():
@@ -113,7 +111,7 @@ async def test_the_reward_scores_as_the_released_one():
 @pytest.mark.parametrize("file", RELEASED, ids=lambda file: f"{file.parents[1].name}-{file.stem}")
 @pytest.mark.parametrize("keys", [[], ["--data.path=data/math.jsonl"]], ids=["plain", "own_data"])
 def test_a_run_of_a_released_recipe_continues_with_its_prompts(file, keys):
-    old = job(file, *keys)
+    old = stored_by_its_release(file, *keys)
     began = begin_run(old)
     for _ in range(2):  # the first resume replaces the stored configuration
         new = job(file.name, *keys)
@@ -126,15 +124,15 @@ def test_a_run_of_a_released_recipe_continues_with_its_prompts(file, keys):
         assert new.get("rl.reward") == old.get("rl.reward")
 
 
-@both_recipes
-def test_the_kept_session_of_a_released_recipe_accepts_the_job(name):
-    begin_run(old := released(name))
-    keys = [f"--{key}={json.dumps(old.get(key))}" for key in OTHER_CHANGES]
-    assert frozen(job(name, *keys)) == frozen(old)
+def test_the_name_of_a_removed_plugin_gets_its_remedy():
+    named = job(THIRD.folder / "configs" / DENSE)
+    with pytest.raises(ConfigError, match="MathProblems.* no longer exists: set data.path"):
+        source(named)
 
 
 def test_a_new_run_keeps_the_data_section_when_its_file_moves_or_its_reward_changes():
-    begin_run(first := job(DENSE))
+    (first := job(DENSE)).write()
+    begin_run(first)
     shutil.copy("data/math.jsonl", "moved.jsonl")
     for key, value in {"data.path": "moved.jsonl", "rl.reward": "exact_match"}.items():
         resumed = job(DENSE, f"--{key}={value}")
@@ -144,42 +142,30 @@ def test_a_new_run_keeps_the_data_section_when_its_file_moves_or_its_reward_chan
 
 @pytest.mark.parametrize(
     ("first", "second", "began_with"),
-    [([], [PLUG_IN], "data.path"), ([PLUG_IN], ["--data.path=data/math.jsonl"], "rl.data_source")],
+    [([], PLUG_IN, "data.path"), (PLUG_IN, [], "rl.data_source")],
 )
 def test_a_run_cannot_change_between_the_two_readers(first, second, began_with):
-    begin_run(job(DENSE, *first))
+    (began := job(DENSE, *first)).write()
+    begin_run(began)
     with pytest.raises(ConfigError, match=f"the run was started with {began_with}"):
         Resume(job(DENSE, *second)).check()
 
 
 @pytest.mark.parametrize(
-    "keys",
+    ("file", "key"),
     [
-        "",
-        "--rl.updates_per_batch=1",
-        "--rollout.engines=0 --rollout.external_urls=http://127.0.0.1:1",
-        '--rollout.engine_args=["--speculative-algorithm","NGRAM"]',
-        '--rollout.groups=[{"name":"p","role":"prefill"},{"name":"d","role":"decode"}]',
+        (FIFTH.folder / "configs" / MOE, "rl.routing_replay"),
+        (FOURTH.folder / "configs/qwen3_gsm8k_1gpu.toml", "rollout.engine_args"),
+        (FOURTH.folder / "configs/qwen3_4b_lora_1gpu.toml", "rollout.engine_args"),
     ],
 )
-def test_routing_replay_refuses_no_run_or_option_of_the_released_recipe(keys):
-    begin_run(old := job(FIFTH.folder / "configs" / MOE, *keys.split()))
-    new = job(MOE, *keys.split())
-    assert new.get("rl.routing_replay") and not old.get("rl.routing_replay")
-    Resume(new).check(data="always")
-    assert frozen(new) == frozen(old)
-    without = job(MOE, *keys.split(), "--rl.routing_replay=false")
-    assert check(new).problems == check(without).problems
-
-
-@pytest.mark.parametrize("name", ["qwen3_gsm8k_1gpu.toml", "qwen3_4b_lora_1gpu.toml"])
-def test_a_released_run_on_one_gpu_keeps_its_engine_arguments(name):
-    data, key = "--data.path=data/math.jsonl", "rollout.engine_args"
-    assert job(name, data).get(key) == []
-    old = job(FOURTH.folder / "configs" / name, data)
-    old.write()
+def test_a_run_keeps_what_its_recipe_has_changed_until_the_user_sets_it(file, key):
+    data = "--data.path=data/math.jsonl", "--data.subset=", "--data.eval_split="
+    todays = job(file.name, *data).get(key)
+    begin_run(old := stored_by_its_release(file, *data))
     for _ in range(2):  # the first resume replaces the stored configuration
-        new = job(name, data)
-        assert frozen(new) == frozen(old) and new.get(key)
+        new = job(file.name, *data)
+        assert Resume(new).changes() == []
+        assert new.get(key) == old.get(key) != todays
         new.write()
-    assert job(name, data, f"--{key}=[]").get(key) == []
+    assert job(file.name, *data, f"--{key}={json.dumps(todays)}").get(key) == todays

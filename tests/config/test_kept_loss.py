@@ -22,6 +22,7 @@ def start(run, *keys):
 def store(run, section, **values):
     stored = json.loads((path := run / "config.resolved.json").read_text())
     stored["values"].setdefault(section, {}).update(values)
+    stored["origins"] |= {f"{section}.{key}": "default" for key in values}
     path.write_text(json.dumps(stored))
 
 
@@ -43,10 +44,9 @@ def test_a_released_run_that_clipped_against_the_trainer_still_does(tmp_path, se
     assert Resolved.read(run).get(KEY) == start(run).get(KEY) == "trainer"
 
 
-@pytest.mark.parametrize("change", [f"--{KEY}=trainer", "--rl.updates_per_batch=2"])
-def test_a_change_is_reported_and_lasts(tmp_path, change):
+def test_a_change_is_reported_and_lasts(tmp_path):
     run = unpack(tmp_path)
-    assert KEY in changed_keys(Resolved.read(run), start(run, change))
+    assert KEY in changed_keys(Resolved.read(run), start(run, f"--{KEY}=trainer"))
     assert start(run).get(KEY) == "trainer"
 
 

@@ -1,11 +1,12 @@
 """The limits of a real model, and the order in which limits expire."""
 
+import json
 from pathlib import Path
 
 import pytest
+from compat.harness import unpack
 
 from torchtitan_rl_ft.config import resolve as resolving
-from torchtitan_rl_ft.config.derived.session_identity import frozen
 from torchtitan_rl_ft.config.loading.conditional_defaults import defaults_in
 from torchtitan_rl_ft.config.loading.limit_order import PHASE, PHASES, SILENCE, SUM
 from torchtitan_rl_ft.config.markers import Case
@@ -46,15 +47,21 @@ def test_a_pretrained_model_gets_real_size_defaults(words):
     assert rollout.health_check_interval + rollout.health_check_timeout == 180
 
 
-def test_an_older_run_keeps_its_checkpoints_micro_batches_and_session(monkeypatch):
-    with monkeypatch.context() as older:
-        older.setattr(resolving._Draft, "put_conditional_defaults", lambda self: None)
-        (first := job()).write()
+def test_an_older_run_keeps_the_defaults_that_it_began_with():
+    run = unpack(Path.cwd())  # its release had no defaults for a pretrained model
+    stored = json.loads((path := run / "config.resolved.json").read_text())
+    began = stored["values"]
+    began["checkpoint"]["keep_latest_k"], began["training"]["local_batch_size"] = 10, 8
+    began["fault_tolerance"]["process_group_timeout_ms"] = 10_000
+    began["model"]["hf_assets_path"] = job().get("model.hf_assets_path")
+    stored["origins"] = dict.fromkeys(stored["origins"], "default")
+    stored["origins"]["model.hf_assets_path"] = "command line"
+    path.write_text(json.dumps(stored))
     for _ in range(2):
-        (resumed := job()).write()
+        (resumed := job(f"--job.dump_folder {run}")).write()
         assert resumed.get("checkpoint.keep_latest_k") == 10
         assert resumed.get("training.local_batch_size") == 8
-        assert resumed.get(SUM) == 240_000 and frozen(resumed) == frozen(first)
+        assert resumed.get(SUM) == 10_000 and not problems(resumed)
 
 
 def test_the_recipes_are_in_order(monkeypatch):

@@ -16,7 +16,7 @@ from torchtitan_rl_ft.data import store
 from torchtitan_rl_ft.data.locate import is_hub_name
 from torchtitan_rl_ft.models.tiny import BOS, tiny_tokenizer
 from torchtitan_rl_ft.rollout.protocols import PluginContext
-from torchtitan_rl_ft.rollout.tasks.math_problems import MathProblems, read_problems
+from torchtitan_rl_ft.upgrade.math_problems import MathProblems
 
 
 @pytest.fixture
@@ -179,12 +179,15 @@ def test_math_problems_keep_the_order_that_journals_refer_to(path, caplog):
     assert [p.answer for p in opened.next(30)] == [r["answer"] for r in order[5:] if r["answer"]]
     assert [p.answer for p in opened.held_out(9)] == [r["answer"] for r in held_out]
     assert f"{path}:1 and {path}:41" in caplog.text and "skipping the row" in caplog.text
-    with pytest.raises(ValueError, match=f":{rows.index(order[7]) + 1}: no answer"):
-        read_problems(path)
+    assert f":{rows.index(order[7]) + 1}: no answer" in caplog.text
 
 
-def test_read_problems_takes_other_layouts_and_spells_out_numbers(path):
+def test_math_problems_take_other_layouts_and_spell_out_numbers(path):
+    def first(file):
+        context = PluginContext(0, tiny_tokenizer(), path.parent, {"path": str(file)})
+        return MathProblems(context).next(1)[0]
+
     write(path, json.dumps([{"question": "q", "answer": 1e-5}], indent=1))
-    assert read_problems(path) == [("q", "0.00001")]
+    assert first(path).text.startswith("q\n") and first(path).answer == "0.00001"
     with pytest.raises(FileNotFoundError):
-        read_problems(path.with_name("missing.jsonl"))
+        first(path.with_name("missing.jsonl"))

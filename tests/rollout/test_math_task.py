@@ -12,8 +12,7 @@ from torchtitan_rl_ft.data.chat_template import ChatTemplate
 from torchtitan_rl_ft.models.tiny import make_tiny_model
 from torchtitan_rl_ft.rewards.weighted import open_rewards
 from torchtitan_rl_ft.rollout.protocols import PluginContext, Prompt, Response
-from torchtitan_rl_ft.rollout.tasks.math import MathProblems, read_problems
-from torchtitan_rl_ft.rollout.tasks.math_worker import score
+from torchtitan_rl_ft.upgrade.math_problems import MathProblems
 
 pytestmark = pytest.mark.timeout(120)  # a worker imports sympy
 
@@ -30,10 +29,8 @@ def problem_file(tmp_path, n=40):
 
 
 async def scores(tmp_path, *pairs: tuple[str, str]) -> list[float]:
-    """As a stored run names the reward, with options that it no longer needs."""
-    spec = "torchtitan_rl_ft.rollout.tasks.math:MathReward?workers=2&timeout_s=15"
     model = context(make_tiny_model(tmp_path / "model", 0))
-    rewards = await open_rewards(resolve([f"--rl.reward={spec}"]), model, pytest.fail)
+    rewards = await open_rewards(resolve(["--rl.reward=math"]), model, pytest.fail)
     try:
         found = [
             await rewards.judge(Prompt("", answer), [Response(text, [], "stop")])
@@ -59,14 +56,12 @@ async def test_answers_are_compared_by_meaning(tmp_path):
 
 
 async def test_only_the_last_box_after_thinking_counts(tmp_path):
-    """In the plug-in class, and in the function at its released import path."""
     expected = {
         r"<think>maybe \boxed{7}... no. Let me redo: it is 9, hmm": 0,
         r"try \boxed{3}? no, wait</think> The answer is \boxed{7}": 1,
         r"The format is \boxed{answer}. ... so \boxed{7}": 1,
     }
     assert await scores(tmp_path, *(("7", text) for text in expected)) == [*expected.values()]
-    assert {text: score("7", text) for text in expected} == expected
 
 
 def test_source_holds_out_a_part(tmp_path):
@@ -96,10 +91,10 @@ def test_bad_files_name_file_and_line(tmp_path):
     path = tmp_path / "bad.jsonl"
     path.write_text('{"problem": "1+1", "answer": "2"}\n{"question": "?"}\n')
     with pytest.raises(ValueError, match=r"bad\.jsonl:2: .*problem"):
-        read_problems(path)
+        MathProblems(context(tmp_path, path=str(path)))
     path.write_text("")
     with pytest.raises(ValueError, match="holds no problems"):
-        read_problems(path)
+        MathProblems(context(tmp_path, path=str(path)))
     with pytest.raises(ValueError, match="path=FILE"):
         MathProblems(context(tmp_path))
 

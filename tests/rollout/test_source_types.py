@@ -10,7 +10,6 @@ from compat.harness import unpack
 from compat.releases import RELEASES
 from rollout_parts import context
 
-from torchtitan_rl_ft.config.derived.source_json import AS_JSON
 from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.plugins.protocols import Prompt
 from torchtitan_rl_ft.rollout.plugins import open_source
@@ -23,6 +22,7 @@ class Source:
     def next(self, n): return [Prompt("17/5=", (3, 2), columns={3: float("inf")})]
     held_out = next
 """
+AS_JSON = "rl.data_source_as_json"
 ON, OFF = f"--{AS_JSON}=true", f"--{AS_JSON}=false"
 
 

@@ -39,6 +39,7 @@ from torchtitan_rl_ft.run_folder import RunFolder
 from torchtitan_rl_ft.serving.policy.versions import VersionsCorrupt
 from torchtitan_rl_ft.session_folder import SessionUnreadable
 from torchtitan_rl_ft.storage.errors import storage_failure
+from torchtitan_rl_ft.upgrade.folder import upgrade
 
 
 def main(folder: RunFolder, step: int, into: RunFolder | None, *, dry_run: bool, yes: bool) -> int:
@@ -63,6 +64,7 @@ def main(folder: RunFolder, step: int, into: RunFolder | None, *, dry_run: bool,
                 copying.copy_into(job, target, into, fetch)
             elif yes or _confirmed():
                 _require_no_writer(job)
+                upgrade(folder)
                 if fetch:
                     fetch(Path(target.base.path).parent)
                 applying.roll_back(job, target)

@@ -225,8 +225,6 @@ class Default(Supplied):
     """The default in one kind of job. A `Computed` value sees the other keys' constant defaults."""
 
     case: Case
-    new_runs_only: bool = False
-    """A run with only a pretrained model that began without this default resumes without it."""
 
     @property
     def jobs(self) -> str:

@@ -22,6 +22,9 @@ class Source(enum.Enum):
     CHOSEN = "chosen at the start: {}"
     """Decided once for the whole job."""
 
+    KEPT = "kept from the run's start"
+    """The run began with it. Each of its jobs gets it, unless the user sets the key."""
+
     PLANNED = "chosen by job.layout"
     CHAOS = "chaos: {}"
 

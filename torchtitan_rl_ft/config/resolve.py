@@ -6,7 +6,7 @@ from __future__ import annotations
 import contextlib
 import copy
 import dataclasses
-import json
+import os
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -14,14 +14,9 @@ from typing import Any
 
 import msgspec
 
-from torchtitan_rl_ft.compat.released_recipes import released_values
+from torchtitan_rl_ft.config import stored
 from torchtitan_rl_ft.config.derived import decay, mirror
 from torchtitan_rl_ft.config.derived.homes import Home, former_homes, on_its_own
-from torchtitan_rl_ft.config.derived.source_json import (
-    AS_JSON,
-    KEPT_JSON,
-    sends_own_prompts_to_workers,
-)
 from torchtitan_rl_ft.config.derived.start_state import StartOptions, holds_run
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.loading import limit_order
@@ -36,7 +31,7 @@ from torchtitan_rl_ft.config.loading.command_line import Override, split_overrid
 from torchtitan_rl_ft.config.loading.conditional_defaults import cases_of, defaults_in, source_of
 from torchtitan_rl_ft.config.loading.file_paths import anchor_models, anchor_paths, folder_of
 from torchtitan_rl_ft.config.loading.file_values import Values, file_values
-from torchtitan_rl_ft.config.loading.toml_file import TomlFile, read_toml
+from torchtitan_rl_ft.config.loading.toml_file import SHIPPED, TomlFile, read_toml, shipped
 from torchtitan_rl_ft.config.markers import Automatic, Case, Computed, GpuDefault
 from torchtitan_rl_ft.config.origins import DEFAULT, Origin, Source
 from torchtitan_rl_ft.config.registry import BASE, OWN_MODULE, registry_values
@@ -49,9 +44,7 @@ from torchtitan_rl_ft.files import write_atomic
 from torchtitan_rl_ft.models.hf_config import ModelConfigError, read_hf_config
 from torchtitan_rl_ft.models.served_model import context_length
 from torchtitan_rl_ft.run_folder import RunFolder
-
-_CLIP_AGAINST = "rl.clip_against"
-_KEPT_LOSS = "the run keeps the loss that it began with"
+from torchtitan_rl_ft.run_format import FORMAT
 
 
 @dataclass(frozen=True)
@@ -128,7 +121,7 @@ class Resolved:
         return [
             f"{path} = {self.get(path)!r} ({origin})"
             for path, origin in self.origins.items()
-            if origin.source in (Source.AUTOMATIC, Source.CHOSEN)
+            if origin.source in (Source.AUTOMATIC, Source.CHOSEN, Source.KEPT)
         ]
 
     @property
@@ -139,13 +132,12 @@ class Resolved:
         usual = {path for path, origin in self.origins.items() if origin.source is Source.AUTOMATIC}
         usual -= {k.path for k, rule in schema.markers(Automatic) if users in rule.replaces}
         usual |= {key.path for key, _ in schema.markers(GpuDefault)}
-        if self.origins[decay.RATIO].detail != decay.KEPT:
-            usual.add(decay.RATIO)
+        usual.add(decay.RATIO)
+        usual -= {path for path, origin in self.origins.items() if origin.source is Source.KEPT}
         return [note for note in self.notes if note not in map(self.where, usual)]
 
     @property
     def can_clip_against_engine(self) -> bool:
-        """Releases up to 0.2.0 did so in exactly these jobs."""
         return self.sections.rl.updates_per_batch == 1 and not self.sections.lora.enabled
 
     def get(self, path: str) -> Any:
@@ -243,8 +235,8 @@ class Resolved:
         a folder that cannot know the earlier homes of its run."""
         path = (folder or self.run_folder).resolved_config
         homes = [*(former or former_homes(self.run_folder)), Home.of(self)]
-        data = {"values": self.values, "origins": self.origins, "homes": msgspec.to_builtins(homes)}
-        write_atomic(path, json.dumps(data, indent=1, allow_nan=False).encode() + b"\n")
+        data = {"format": FORMAT, "values": self.values, "origins": self.origins}
+        write_atomic(path, stored.encoded(data | {"homes": msgspec.to_builtins(homes)}))
         return path
 
     @classmethod
@@ -259,7 +251,7 @@ class Resolved:
         if not path.is_file():
             path = RunFolder(path).resolved_config
         try:
-            data = json.loads(path.read_bytes())
+            data = stored.read(path)
             values, origins = data["values"], dict(data["origins"])
         except FileNotFoundError:
             raise ConfigError(
@@ -272,16 +264,13 @@ class Resolved:
         if wrong and not (only_to_look and isinstance(values, dict)):
             raise ConfigError(f"{path}: {next(iter(wrong.values()))}")
         checked["job"]["dump_folder"] = str(path.resolve().parent)
-        known = {key.path: origins.get(key.path, DEFAULT) for key in load_schema().all_keys()}
-        job = on_its_own(cls(checked, known, tuple(wrong)))
-        is_released = "data.chat_template" not in origins  # that key came with the implied decay
-        if is_released and decay.named_by(job) and job.get(decay.RATIO) == 0:
-            job = job.with_choice(decay.RATIO, 0.0, decay.KEPT)
-        if is_released and sends_own_prompts_to_workers(job.sections):
-            job = job.with_choice(AS_JSON, True, KEPT_JSON)
-        if _CLIP_AGAINST not in origins and job.can_clip_against_engine:
-            return job.with_choice(_CLIP_AGAINST, "engine", _KEPT_LOSS)
-        return job
+        return on_its_own(cls(checked, _every_origin(origins), tuple(wrong)))
+
+    @classmethod
+    def of_stored(cls, values: Values, origins: Mapping[str, Origin]) -> Resolved:
+        """The job with these values, as far as they are valid (see `missing`)."""
+        checked, wrong = _checked(values)
+        return cls(checked, _every_origin(origins), tuple(wrong))
 
 
 def resolve(
@@ -305,6 +294,23 @@ def resolve_overrides(
     registry: Callable[[str, str], Values] = registry_values,
 ) -> Resolved:
     """`resolve` for arguments that are already parsed."""
+    draft = _named_values(overrides, registry)
+    draft.keep_values_of_run()
+    return on_its_own(_completed(draft))
+
+
+def new_job(overrides: Sequence[Override], registry: Callable[[str, str], Values]) -> Resolved:
+    """`resolve_overrides`, as if the run folder were empty."""
+    return _completed(_named_values(overrides, registry))
+
+
+def names_recipe(config_file: str) -> bool:
+    """Whether the file is one that comes with the package."""
+    name = os.path.basename(config_file)
+    return name in shipped() and folder_of(config_file).samefile(SHIPPED)
+
+
+def _named_values(overrides: Sequence[Override], registry: Callable[[str, str], Values]) -> _Draft:
     given = {o.path: o.value for o in overrides}
     name = given.get("job.config_file", "")
     file = read_toml(name) if name else TomlFile("", {}, {})
@@ -323,9 +329,10 @@ def resolve_overrides(
             written = spelled(section, key, file.data[section])
             draft.put(f"{section}.{key}", value, Origin(Source.FILE, file.place(section, written)))
     draft.put_overrides(overrides)
-    draft.keep_run_folder()
-    for path, value, origin in released_values(draft.job()):
-        draft.put(path, value, origin)
+    return draft
+
+
+def _completed(draft: _Draft) -> Resolved:
     draft.drop_extra_saves()
     anchor_paths(draft.values, Path.cwd())
     draft.put_conditional_defaults()
@@ -333,47 +340,17 @@ def resolve_overrides(
         anchor_models(draft.values, Path.cwd())
     else:  # on Ray, `Resolved.on_nodes` does this
         draft.put_gpu_defaults()
-    return _with_json_of_run(_with_named_decay(_with_loss_of_run(on_its_own(draft.finish()))))
-
-
-def _with_json_of_run(job: Resolved) -> Resolved:
-    """A resumed run's rewards keep the types that they were written for, unless the job says
-    otherwise."""
-    if job.is_set(AS_JSON) or job.sections.data.path:
-        return job
-    with contextlib.suppress(ConfigError):  # no run is there
-        origin = Resolved.read(job.run_folder.path, only_to_look=True).origins[AS_JSON]
-        if origin.detail == KEPT_JSON and (holds_run(job) or StartOptions.of(job).debugging):
-            return job.with_choice(AS_JSON, True, KEPT_JSON)
-    return job
+    return _with_named_decay(draft.finish())
 
 
 def _with_named_decay(job: Resolved) -> Resolved:
-    """A decay that the user names lasts from the warm-up to the end, unless the job says otherwise
-    or resumes a run that ignored it."""
+    """A decay that the user names lasts from the warm-up to the end, unless the job says
+    otherwise."""
     keys = decay.named_by(job)
     if not keys or not job.is_free(decay.RATIO) or job.get(decay.RATIO) != 0:
         return job
-    with contextlib.suppress(ConfigError):  # no run is there
-        origin = Resolved.read(job.run_folder.path, only_to_look=True).origins[decay.RATIO]
-        # A debug mode replaces the run's configuration too.
-        if origin.detail == decay.KEPT and (holds_run(job) or StartOptions.of(job).debugging):
-            return job.with_choice(decay.RATIO, 0.0, decay.KEPT)
     why = f"{keys[0]} is set, so the rate decays in all steps after the warm-up"
     return job.with_choice(decay.RATIO, None, why)
-
-
-def _with_loss_of_run(job: Resolved) -> Resolved:
-    """A resumed run that clips against the engine keeps that clip, unless the job sets another."""
-    if job.is_set(_CLIP_AGAINST) or not job.can_clip_against_engine:
-        return job
-    with contextlib.suppress(ConfigError):  # no run is there
-        earlier = Resolved.read(job.run_folder.path, only_to_look=True)
-        if earlier.get(_CLIP_AGAINST) == "engine" and holds_run(job):
-            for path in (_CLIP_AGAINST, "rl.clip_ratio_low", "rl.clip_ratio_high"):
-                if not job.is_set(path) and job.get(path) != earlier.get(path):
-                    job = job.with_choice(path, earlier.get(path), _KEPT_LOSS)
-    return job
 
 
 @dataclass
@@ -412,22 +389,19 @@ class _Draft:
         if of_recipe and self.get(key) and not self.get("checkpoint.enable"):
             self.put(key, 0.0, Origin(Source.CHOSEN, "checkpoint.enable is false"))
 
-    def keep_run_folder(self) -> None:
-        """Earlier releases ignored a registry function's `dump_folder`, so its run may be in the
-        default folder."""
-        path = "job.dump_folder"
-        if self.origins[path].source is not Source.REGISTRY:
+    def keep_values_of_run(self) -> None:
+        """The values that a run keeps replace the defaults and the recipes, but not the user's."""
+        try:
+            run = Resolved.read(self.get("job.dump_folder"), only_to_look=True)
+        except ConfigError:  # no run is there
             return
-        default = load_schema().find(path).default
-        with contextlib.suppress(ConfigError):  # no run is there
-            earlier = Resolved.read(default, only_to_look=True)
-            same = all(
-                earlier.values["job"][k] == self.values["job"][k] for k in ("module", "config")
-            )
-            if same and not earlier.given(path):
-                self.put(
-                    path, default, Origin(Source.CHOSEN, "this registry function has a run there")
-                )
+        kept = [path for path, origin in run.origins.items() if origin.source is Source.KEPT]
+        # A debug mode replaces the run's configuration too.
+        if kept and (holds_run(run) or StartOptions.of(run).debugging):
+            is_recipe = names_recipe(self.get("job.config_file"))
+            for path in kept:
+                if is_left_unset(self.origins[path], is_recipe):
+                    self.put(path, run.get(path), run.origins[path])
 
     def get(self, path: str) -> Any:
         section, _, key = path.partition(".")
@@ -440,12 +414,6 @@ class _Draft:
         cases = cases_of(self.job())
         origin = Origin(source_of(cases))
         rules = {p: rule for p, rule in defaults_in(cases).items() if _is_plain(self.origins[p])}
-        if rules and Case.OWN_TASK not in cases:
-            with contextlib.suppress(ConfigError):  # no run is there
-                earlier = Resolved.read(self.get("job.dump_folder"), only_to_look=True)
-                for path, rule in list(rules.items()):
-                    if rule.new_runs_only and _is_plain(earlier.origins[path]):
-                        del rules[path]
         constant = {p: r.value for p, r in rules.items() if not isinstance(r.value, Computed)}
         if Case.EPISODES in cases:
             constant |= self.episode_limits(constant)
@@ -518,6 +486,19 @@ class _Draft:
         return self.job()
 
 
+def is_left_unset(origin: Origin, is_recipe: bool) -> bool:
+    """Whether the value is a default, or comes from a recipe. The job's file may be one."""
+    if origin.source is Source.REGISTRY:
+        return origin.detail.partition(":")[0] == OWN_MODULE
+    if origin.source is Source.FILE:
+        return is_recipe
+    return origin.source is Source.DEFAULT or origin.is_conditional_default
+
+
+def _every_origin(origins: Mapping[str, Origin]) -> dict[str, Origin]:
+    return {key.path: origins.get(key.path, DEFAULT) for key in load_schema().all_keys()}
+
+
 def _is_plain(origin: Origin) -> bool:
     """Whether the value is one that every job starts with."""
     from_base = origin.source is Source.REGISTRY and origin.detail == f"{OWN_MODULE}:{BASE}"
@@ -543,8 +524,7 @@ def _checked(values: Any) -> tuple[Values, dict[str, str]]:
         try:
             value = key.type.accept(values[key.section][key.name])
         except (KeyError, TypeError):
-            if not key.added:
-                wrong[key.path] = "is missing: written by another version of this package?"
+            wrong[key.path] = "is missing: written by another version of this package?"
         except WrongValue as e:
             wrong[key.path] = f"is invalid: {e}"
         checked[key.section][key.name] = value

@@ -46,10 +46,12 @@ from torchtitan_rl_ft.serving.policy.versions import VersionsCorrupt, VersionSto
 from torchtitan_rl_ft.session_folder import ServingAt, SessionUnreadable
 from torchtitan_rl_ft.supervisor.exits import DRAIN_NOTE
 from torchtitan_rl_ft.supervisor.role_spec import RoleSpec, interpreter_env
+from torchtitan_rl_ft.upgrade.folder import is_due, upgrade
 from torchtitan_rl_ft.weights.initial import check_tied_head
 
 LOCK_FILE = ".supervisor.lock"
 LOCK_RETRY_S = 0.2
+UPGRADE_WAIT_S = 60.0
 
 LOST_LOCK_WAIT_S = 600.0
 """A file server drops the locks of a lost host after a lease, on NFSv4 typically 90 s."""
@@ -225,6 +227,7 @@ def join(resolved: Resolved) -> Resolved:
     Returns the configuration with that transport. Raises ConfigError, OSError.
     """
     folder = resolved.run_folder
+    _upgrade_among_roles(folder)
     _leave_former_homes(folder)
     running = any(role.alive() for role in folder.roles())
     resumes = not running and start_state.holds_run(resolved)
@@ -248,6 +251,16 @@ def join(resolved: Resolved) -> Resolved:
             say(f"warning: the edits of {', '.join(changed)} apply only after all roles have ended")
     folder.secret(create=True)
     return resolved
+
+
+def _upgrade_among_roles(folder: RunFolder) -> None:
+    """Roles that are started by hand hold no lock, and may start at the same time."""
+    if not is_due(folder):
+        return
+    with open(folder.path / LOCK_FILE, "a+b") as lock, _lock_errors(folder):
+        if not _acquire(lock.fileno(), UPGRADE_WAIT_S):
+            raise ConfigError(_held(folder, _other_host(lock.fileno())))
+        upgrade(folder)
 
 
 def _leave_former_homes(folder: RunFolder) -> None:

@@ -19,6 +19,7 @@ from typing import Any
 
 from torchtitan_rl_ft.config.derived.plugin_spec import FORMS, PluginSpec
 from torchtitan_rl_ft.config.errors import ConfigError, near_miss
+from torchtitan_rl_ft.config.schema.retired import DELETED_PLUGINS
 from torchtitan_rl_ft.plugins import kept_code, objects, settings
 from torchtitan_rl_ft.plugins.failures import describe_error
 from torchtitan_rl_ft.plugins.load_errors import load_error
@@ -34,6 +35,8 @@ def find(key: str, spec: str, also: tuple[type, ...] = ()) -> Any:
     parsed, where = PluginSpec.parse(spec), f"{key} = {spec!r}"
     if not parsed.valid:
         raise ConfigError(f"{where} must be written {FORMS}")
+    if remedy := DELETED_PLUGINS.get(f"{parsed.location}:{parsed.name}"):
+        raise ConfigError(f"{where} no longer exists: {remedy}")
     if parsed.is_object:
         _prepare_imports()
         with settings.applied(where, parsed.key):

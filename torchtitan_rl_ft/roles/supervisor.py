@@ -71,6 +71,7 @@ from torchtitan_rl_ft.supervisor.role import Job
 from torchtitan_rl_ft.supervisor.role_spec import RoleSpec
 from torchtitan_rl_ft.supervisor.standby import Standbys
 from torchtitan_rl_ft.supervisor.storage_watch import StorageWatch
+from torchtitan_rl_ft.upgrade.folder import upgrade
 
 logger = logging.getLogger(__name__)
 
@@ -118,6 +119,7 @@ def _prepare_and_run(
     resolved, warnings = checked.job, checked.warnings
     folder, wait = resolved.run_folder, resolved.sections.recovery.auto_continue_train
     with job.exclusive(folder, wait=wait), contextlib.ExitStack() as stack:
+        upgrade(folder)
         checked.job = ray_job.settle(resolved)
         code = checked.code if checked.job is resolved else None  # else the files have moved
         if (admitted := admit(checked, stack)) is None:

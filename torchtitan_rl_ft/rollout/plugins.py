@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any
 
 from torchtitan_rl_ft.config.derived import debug_mode
 from torchtitan_rl_ft.config.derived.windows import groups_per_batch
@@ -17,8 +17,8 @@ from torchtitan_rl_ft.journal.stored_run import StoredRun
 from torchtitan_rl_ft.models.vision import is_text_model
 from torchtitan_rl_ft.plugins.loading import load
 from torchtitan_rl_ft.rollout.protocols import DataSource, GroupFilter, PluginContext
-from torchtitan_rl_ft.rollout.source_types import JsonSource
 from torchtitan_rl_ft.run_folder import RunFolder, job_inputs
+from torchtitan_rl_ft.run_format import from_upgrade
 
 if TYPE_CHECKING:
     from torchtitan_rl_ft.data.dataset import Dataset
@@ -35,7 +35,8 @@ def open_source(
     data, journaling = sections.data, debug_mode.journaling(sections.rollout)
     if not data.path:
         source = load_data_source(sections.rl.data_source, context, journaling=journaling)
-        return cast(DataSource, JsonSource(source)) if sections.rl.data_source_as_json else source
+        as_json = sections.rl.data_source_as_json
+        return from_upgrade("json_source:JsonSource")(source) if as_json else source
     from torchtitan_rl_ft.data.prompt_source import DatasetSource  # slow to import
 
     rl, cursor = sections.rl, _cursor(sections) if continues else None

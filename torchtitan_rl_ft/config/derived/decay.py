@@ -8,7 +8,6 @@ if TYPE_CHECKING:
     from torchtitan_rl_ft.config.resolve import Resolved
 
 RATIO, TOTAL = "lr_scheduler.decay_ratio", "lr_scheduler.total_steps"
-KEPT = "the run began in a release that ignored its decay, and keeps its constant rate"
 
 
 def named_by(job: Resolved) -> list[str]:

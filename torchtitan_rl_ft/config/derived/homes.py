@@ -8,19 +8,17 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
-import json
-import mmap
 import os
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from torchtitan_rl_ft.config import stored
 from torchtitan_rl_ft.config.derived.session_identity import identify
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.markers import OUTPUT_PATH
 from torchtitan_rl_ft.config.schema.keys import load_schema
-from torchtitan_rl_ft.files import read_if_exists
 from torchtitan_rl_ft.run_folder import RunFolder
 from torchtitan_rl_ft.storage.errors import ERRNOS
 
@@ -38,8 +36,7 @@ class Home(msgspec.Struct):
     outputs: dict[str, str]
     """Real paths, by key."""
 
-    session: str | None = None
-    """None for a job of release 0.2.0 or earlier."""
+    session: str
 
     copied: bool = False
     """The run has been seen in this folder and in a later one at once."""
@@ -87,7 +84,7 @@ def on_its_own(job: Resolved, former: list[Home] | None = None) -> Resolved:
         for key, path in _outputs(run, job.values).items():
             if path == home.outputs.get(key) and (own := _own_output(key, Path(path), home, run)):
                 job = job.with_choice(key, own, why)
-        if home.copied and _shares_session(job, home):
+        if home.copied and identify(job).id == home.session:
             job = job.with_choice(SESSION, f"{identify(job).id[:80]}{_suffix(run)}", why)
     return job
 
@@ -128,13 +125,6 @@ def _own_output(key: str, path: Path, home: Home, run: Path) -> str | None:
     return f"own_{own}" if linked else own
 
 
-def _shares_session(job: Resolved, home: Home) -> bool:
-    session, run = identify(job), job.run_folder.path
-    if home.session is not None:
-        return session.id == home.session
-    return f"{run}/" not in session.rule and _suffix(run) not in session.id
-
-
 def _suffix(run: Path) -> str:
     return f"-copy-{hashlib.sha256(bytes(run)).hexdigest()[:8]}"
 
@@ -150,29 +140,11 @@ def _outputs(folder: Path, values: dict[str, dict[str, Any]]) -> dict[str, str]:
 def _stored(folder: RunFolder) -> list[Home]:
     """Empty without a readable configuration, which `Resolved.read` reports. Raises ConfigError."""
     try:
-        data = json.loads(read_if_exists(folder.resolved_config) or b"")
-        if "homes" in data:
-            return msgspec.convert(data["homes"], list[Home])
-        named = Path(data["values"]["job"]["dump_folder"])
-        last = named.resolve() if named.is_absolute() else _folder_in_events(folder)
-        return [Home(str(last), _outputs(last, data["values"]))]
+        return msgspec.convert(stored.read(folder.resolved_config)["homes"], list[Home])
     except (OSError, ValueError, LookupError, TypeError, AttributeError) as e:
         if isinstance(e, OSError) and e.errno in ERRNOS:  # or a copy would pass for an original
             raise ConfigError(f"{folder.resolved_config} cannot be read: {e}") from e
         return []
-
-
-def _folder_in_events(folder: RunFolder) -> Path:
-    """Releases up to 0.2.0 stored the run's absolute path only with their roles' logs."""
-    with (
-        open(folder.events, "rb") as file,
-        mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as log,
-    ):
-        end = log.rfind(b"/logs/rollout/attempt_")
-        if end < 0 or (start := log.rfind(b'"log":"', 0, end)) < 0:
-            raise LookupError(f"{folder.events} names no log")
-        event = json.loads(log[log.rfind(b"\n", 0, start) + 1 : log.find(b"\n", start)])
-    return Path(event["data"]["log"]).parents[2]
 
 
 def _same(a: str, b: Path) -> bool:

@@ -63,6 +63,12 @@ DELETED = {
 }
 """This package's own keys that are gone."""
 
+_OF_RUN = "To resume a run that began with it, only remove it"
+DELETED_PLUGINS = {
+    "torchtitan_rl_ft.rollout.tasks.math:MathProblems": f"set data.path instead. {_OF_RUN}",
+    "torchtitan_rl_ft.rollout.tasks.math:MathReward": 'write "math"',
+}
+
 
 def retired(path: str) -> str | None:
     """The error for a retired section or `section.key`, else None."""

@@ -64,7 +64,7 @@ TITAN_MARKERS: dict[str, list[Marker]] = {
     "training.local_batch_size": [
         MUTABLE,
         SETS_PACE,
-        Default(1, Case.REAL_SIZE, new_runs_only=True),
+        Default(1, Case.REAL_SIZE),
     ],
     "training.seq_len": [MUTABLE, SETS_PACE, Default(_SEQ_LEN, Case.OWN_TASK)],
     "training.steps": [MUTABLE],
@@ -105,7 +105,7 @@ TITAN_MARKERS: dict[str, list[Marker]] = {
     "checkpoint.last_save_in_hf": [MUTABLE],
     "checkpoint.export_dtype": [MUTABLE],
     # In a run that began without it, this default would remove checkpoints.
-    "checkpoint.keep_latest_k": [MUTABLE, Default(3, Case.REAL_SIZE, new_runs_only=True)],
+    "checkpoint.keep_latest_k": [MUTABLE, Default(3, Case.REAL_SIZE)],
     "checkpoint.load_step": [MUTABLE],
     "checkpoint.enable_first_step_checkpoint": [MUTABLE],
     "checkpoint.async_mode": [MUTABLE, Automatic("async", _SAVES_COLOCATED, "colocation")],

@@ -120,8 +120,7 @@ class RLSection:
     clip_against: Annotated[Literal["trainer", "engine"], MUTABLE] = "trainer"
     """The old log-probs in the clipped ratio. trainer: those that the trainer computes before the
     batch's first update. engine: those that the engine reported while sampling, so that older
-    policy versions and rounding differences also cause clipping. If you do not set it, a resumed
-    run keeps its earlier value."""
+    policy versions and rounding differences also cause clipping."""
 
     ratio_cap: Annotated[PositiveFloat, Unused(_CISPO_AGAINST_ENGINE)] = 2.0
     """Upper limit of importance ratios. grpo, gspo and tis truncate their ratio at this value
@@ -190,7 +189,7 @@ class RLSection:
 
     data_source_as_json: Annotated[bool, MUTABLE, Unused(unless("data.path", ""))] = False
     """Give your code the answers and columns of `data_source` as JSON has them: tuples as lists,
-    and dict keys as text. A run from 0.3.0 or earlier keeps this if its workers got them so."""
+    and dict keys as text. Set it only for a run that began so."""
 
     reward: Annotated[
         str | list[str],

@@ -26,6 +26,7 @@ from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.markers import COMMAND
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.schema.keys import load_schema
+from torchtitan_rl_ft.config.stored import as_stored
 from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.host.stderr import say
 from torchtitan_rl_ft.job.mirror import exports, lasting
@@ -58,6 +59,7 @@ from torchtitan_rl_ft.run_folder import RunFolder
 from torchtitan_rl_ft.serving.policy.versions import VersionStore
 from torchtitan_rl_ft.session_folder import SessionUnreadable
 from torchtitan_rl_ft.storage.listing import glob
+from torchtitan_rl_ft.upgrade.folder import upgrade
 
 REPORT_EVERY_S = 30.0
 ATTEMPTS = 5
@@ -168,6 +170,7 @@ class Download:
         self._fetch(entries)
         self._adapt(lasts)
         self._install()
+        upgrade(self._run)
         if lasts:
             say(f"this job changes the run, so the checkpoint of step {self._held.step} stays")
 
@@ -198,6 +201,7 @@ class Download:
     def _adapt(self, lasts: bool) -> None:
         """Make the files refer to this folder, and to nothing that has stayed behind."""
         job, new, held = self._job, self._new, self._held
+        stored = as_stored(new.resolved_config)  # it refuses a newer format
         VersionStore(new.weights).forget(lambda numbered: True)
         if held.ending and (event := applying.after_last_event(new, SUPERVISOR, Kind.RUN, "end")):
             data = {"exit_code": held.ending.exit_code}
@@ -217,7 +221,6 @@ class Download:
             journal.free_through((back or held).step)
             journal.move_checkpoints(lambda path: str(self._checkpoints / Path(path).name))
         backup.drop_pickles(new.journal / FILE_NAME, abandoning)
-        stored = json.loads(new.resolved_config.read_bytes())
         stored["homes"] = msgspec.to_builtins([home := homes.Home.of(job)])
         own = ["job.dump_folder", *home.outputs, homes.SESSION, KEY, *load_schema().marked(COMMAND)]
         for key in map(load_schema().find, own):

@@ -27,6 +27,7 @@ from torchtitan_rl_ft.rollout.evaluation import series
 from torchtitan_rl_ft.run_folder import RunFolder
 from torchtitan_rl_ft.serving.policy.versions import VERSIONS_FILE, VersionStore
 from torchtitan_rl_ft.storage.listing import glob
+from torchtitan_rl_ft.upgrade.folder import upgrade
 
 
 def files_to_copy(
@@ -127,7 +128,7 @@ def copy_into(
                 os.chmod(partial / name, source.stat().st_mode | 0o200)
         if fetch:
             fetch(partial / copy.get(homes.CHECKPOINTS))
-        folder = RunFolder(partial)
+        upgrade(folder := RunFolder(partial))
         VersionStore(folder.weights).forget(lambda numbered: True)
         with applying.open_journal(folder) as journal:
             applying.apply(_in(copy, partial), journal, applying.Intent.of(target))

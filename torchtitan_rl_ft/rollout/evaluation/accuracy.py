@@ -10,7 +10,7 @@ from torchtitan_rl_ft.rewards.scores import RewardLog
 
 LOGGED_AS = ("accuracy", "acc")
 
-JUDGES = ("exact_match", "math", "MathReward", "accuracy", "accuracy_reward")
+JUDGES = ("exact_match", "math", "accuracy", "accuracy_reward")
 """Names of functions that judge the answer, as opposed to its format or length."""
 
 

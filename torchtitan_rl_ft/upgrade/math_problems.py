@@ -1,4 +1,4 @@
-"""Math problems as an `rl.data_source` plug-in, read by the same reader as `[data]`.
+"""The `rl.data_source` of runs that began on the math recipes of 0.2.0 or earlier.
 
 Journals store positions in this source's order, so the order and the hold-out must not change.
 """
@@ -20,7 +20,7 @@ from torchtitan_rl_ft.data.records import BadRow, DataError, DataFile, ReadOptio
 from torchtitan_rl_ft.data.shuffle import ShuffledVisits
 from torchtitan_rl_ft.data.splits import SplitChoice
 from torchtitan_rl_ft.data.values import decode, row_json
-from torchtitan_rl_ft.rollout.protocols import PluginContext, Prompt
+from torchtitan_rl_ft.plugins.protocols import PluginContext, Prompt
 
 logger = logging.getLogger(__name__)
 
@@ -51,7 +51,7 @@ class MathProblems:
         """Raises ValueError, OSError."""
         if "path" not in context.options:
             raise ValueError('name the file of problems: "...:MathProblems?path=FILE.jsonl"')
-        problems = _distinct(Path(context.options["path"]), strict=False)
+        problems = _distinct(Path(context.options["path"]))
         count = min(int(context.options.get("held_out", DEFAULT_HELD_OUT)), len(problems) // 10)
         ranked = sorted(
             problems, key=lambda p: hashlib.sha256(p.text.encode(errors="replace")).digest()
@@ -97,18 +97,10 @@ def _chat_arguments(enable_thinking: str | None) -> dict[str, bool]:
     return {"enable_thinking": enable_thinking.lower() == "true"}
 
 
-def read_problems(path: Path) -> list[tuple[str, Any]]:
-    """(problem, answer) of each row; equal problems once. An answer is text, or a list of texts.
-    Raises OSError, ValueError with file and line."""
-    return [(p.text, p.answer) for p in _distinct(path, strict=True)]
-
-
-def _distinct(path: Path, *, strict: bool) -> list[_Problem]:
+def _distinct(path: Path) -> list[_Problem]:
     problems: dict[str, _Problem] = {}
     for problem in _read(path):
         first = problems.setdefault(problem.text, problem)
-        if problem.fault and strict:
-            raise DataError(f"{problem.place}: {problem.fault}")
         if problem.fault:
             logger.warning("%s: %s; skipping the row", problem.place, problem.fault)
         elif first.fault:

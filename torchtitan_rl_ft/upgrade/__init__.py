@@ -1,0 +1,18 @@
+"""Converts what earlier releases have stored. No other code knows them.
+
+`run`, `rollback` and `download` call `folder.upgrade` under the run's lock. Commands that only read
+get the same result in memory, through `run_format.from_upgrade`.
+
+    tables.py            what has changed about keys and module names
+    later_keys.json      the keys that 0.1.0 lacked, with the values that its runs had in effect
+    configuration.py     applies both to `config.resolved.json`
+    folder.py            rewrites a run folder, and its format number last
+
+When you change something that runs store:
+
+* For a key or a module's name, see `tables.py`.
+* For another file, add a step to `folder.STEPS`.
+* Raise `run_format.FORMAT` with the first such change after a release. A new key counts as one.
+
+An environment's interpreter imports `script_settings.py`, so this file must import nothing.
+"""

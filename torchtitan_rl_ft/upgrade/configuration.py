@@ -1,0 +1,144 @@
+"""Converts the content of `config.resolved.json`.
+
+A key that the user has never set keeps the run's value. If a new job would get another one, the
+key's origin becomes `KEPT`, and every later job of the run takes it from there.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+from functools import cache
+from pathlib import Path
+from typing import Any
+
+from torchtitan_rl_ft.config.derived.plugin_spec import reward_specs
+from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.config.loading.command_line import Override
+from torchtitan_rl_ft.config.loading.file_paths import marked_values
+from torchtitan_rl_ft.config.loading.file_values import Values
+from torchtitan_rl_ft.config.loading.toml_file import shipped
+from torchtitan_rl_ft.config.markers import DATA_PATH, NODE_FOLDER, PER_START, PLUGIN
+from torchtitan_rl_ft.config.origins import DEFAULT, Origin, Source
+from torchtitan_rl_ft.config.registry import BASE, OWN_MODULE, registry_values
+from torchtitan_rl_ft.config.resolve import Resolved, is_left_unset, names_recipe, new_job
+from torchtitan_rl_ft.config.schema.keys import TITAN_SNAPSHOT, load_schema
+from torchtitan_rl_ft.config.sections import Sections
+from torchtitan_rl_ft.run_format import FORMAT
+from torchtitan_rl_ft.upgrade import tables
+from torchtitan_rl_ft.upgrade.homes import homes_of
+from torchtitan_rl_ft.upgrade.names import translated
+
+KEPT = Origin(Source.KEPT)
+
+_KEPT_BY_A_RELEASE = re.compile(
+    r"chosen at the start: the (run began in a release|run keeps the loss|recipe's \[data\] is)"
+    r"|.* of version 0\.2\.0$"
+)
+"""The origins with which releases up to 0.5.0 marked what they kept for a run."""
+
+
+def upgraded(data: dict[str, Any], path: Path) -> dict[str, Any]:
+    """`data` is the content of the file `path`. Raises ValueError if it is damaged."""
+    try:
+        stored = {f"{s}.{k}": v for s, keys in data["values"].items() for k, v in keys.items()}
+        texts = data["origins"].items()
+        origins = {k: KEPT if _KEPT_BY_A_RELEASE.match(t) else Origin.parse(t) for k, t in texts}
+        values = _with_todays_keys(stored, origins)
+        _translate_plugins(values, origins)
+    except KeyError as e:
+        raise ValueError(f"it lacks {e}") from None
+    except (TypeError, AttributeError):
+        raise ValueError("it is not a job's configuration") from None
+    job = Resolved.of_stored(values, origins)
+    known = stored.keys() | _later_keys().keys() | tables.ADDED.keys() | tables.MERGED.keys()
+    for key, (value, origin) in _never_set(job, known).items():
+        section, _, name = key.partition(".")
+        values[section][name], origins[key] = value, origin
+    return {
+        "format": FORMAT,
+        "values": values,
+        "origins": {key: origins.get(key, DEFAULT) for key in job.origins},
+        "homes": homes_of(data, job, path.parent),
+    }
+
+
+@cache
+def _later_keys() -> dict[str, Any]:
+    return json.loads(Path(__file__).with_name("later_keys.json").read_text())
+
+
+class _Stored(dict[str, Any]):
+    def __missing__(self, key: str) -> Any:
+        return _later_keys()[key]
+
+
+def _with_todays_keys(stored: dict[str, Any], origins: dict[str, Origin]) -> Values:
+    """Also updates `origins`. Nothing is known about the history of another package's keys."""
+    had = _Stored(stored)
+    found = _later_keys() | {k: value(had) for k, value in tables.ADDED.items() if k not in had}
+    found |= stored
+    for key, merge in tables.MERGED.items():
+        if key in merge.keys or key not in stored:
+            found[key] = merge.value(*(had[old] for old in merge.keys))
+            parts = [origins.get(old, DEFAULT) for old in merge.keys]
+            origins[key] = KEPT if any(origin.is_users for origin in parts) else DEFAULT
+    for key, spellings in tables.RESPELLED.items():
+        for new in [new for old, new in spellings.items() if key in found and found[key] == old]:
+            found[key] = new
+    ours = {*Sections.__dataclass_fields__, *json.loads(TITAN_SNAPSHOT.read_text())["sections"]}
+    values: Values = {name: {} for name in load_schema().sections}
+    for key in load_schema().all_keys():
+        if key.path in found or key.section in ours:
+            values[key.section][key.name] = found.get(key.path, key.default)
+    return values
+
+
+def _translate_plugins(values: Values, origins: dict[str, Origin]) -> None:
+    """The user cannot write the stored name any more, so the run keeps the new one."""
+    for path, key, table in marked_values(values, PLUGIN):
+        specs = reward_specs(table[key.name])
+        if (new := list(map(translated, specs))) != specs:
+            table[key.name] = new[0] if isinstance(table[key.name], str) and not new[1:] else new
+            if origins.get(path, DEFAULT).is_users:
+                origins[path] = KEPT
+
+
+def _never_set(job: Resolved, known: set[str]) -> dict[str, tuple[Any, Origin]]:
+    """The value and origin of each key that the user has left to a default or a recipe, if a new
+    job gets another value. The run had a value for the keys that are `known`."""
+    section = job.sections.job
+    recipe = section.config_file if names_recipe(section.config_file) else ""
+    unset = {key for key, origin in job.origins.items() if is_left_unset(origin, bool(recipe))}
+    given = [
+        Override(key, origin.lowered_from or job.get(key), origin)
+        for key, origin in job.origins.items()
+        if key not in unset and origin.source is not Source.AUTOMATIC and key != "job.config_file"
+    ]
+    try:
+        new = new_job([Override("job.config_file", recipe), *given], _own_registry)
+    except ConfigError:  # the job's own checks report it
+        return {}
+    changes = {}
+    for key in unset - {*job.missing, *load_schema().marked(PER_START)}:
+        if not _same(key, job, new):
+            keeps = key in known and key not in tables.NEW_DEFAULTS
+            changes[key] = (job.get(key), KEPT) if keeps else (new.get(key), new.origins[key])
+    return changes
+
+
+def _own_registry(module: str, function: str) -> Values:
+    """The values of the user's own function are stored, and calling it would import torch."""
+    if module != OWN_MODULE:
+        return {}
+    return registry_values(module, function if f"{function}.toml" in shipped() else BASE)
+
+
+def _same(path: str, job: Resolved, new: Resolved) -> bool:
+    """Files are found again at each start, because the run may be on another machine by then."""
+    old, now = (each.origins[path].lowered_from or each.get(path) for each in (job, new))
+    is_file = {DATA_PATH, NODE_FOLDER, PLUGIN} & {*load_schema().find(path).markers}
+    if is_file and isinstance(old, str) and isinstance(now, str):
+        return os.path.basename(old) == os.path.basename(now)
+    return old == now

@@ -1,0 +1,79 @@
+"""What has changed about the keys and the module names that runs have stored.
+
+* A new key needs nothing if its default suits a stored run. Else add it to `ADDED`.
+* A changed default or recipe needs nothing, because a stored run keeps its value. If that value is
+  unsafe, add the key to `NEW_DEFAULTS`.
+* List a removed key in `DELETED` of `config/schema/retired.py`. Its stored value is dropped.
+* If a key replaces one or several removed keys, also add it to `MERGED`.
+* Add a removed value of a key to `RESPELLED`.
+* Add a plug-in or a module that has moved to `MOVED`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Any, NamedTuple
+
+from torchtitan_rl_ft.config.derived.plugin_spec import PluginSpec, reward_specs
+
+Stored = Mapping[str, Any]
+"""A run's values by "section.key". Only the stored ones are `in` it, but it also gives those of
+`later_keys.json`."""
+
+
+class Merge(NamedTuple):
+    keys: tuple[str, ...]
+    value: Callable[..., Any] = lambda only: only
+    """Gets their values, in that order."""
+
+
+def _clip_against(stored: Stored) -> str:
+    """Up to 0.2.0, these jobs clipped against the engine's log-probs."""
+    is_engine = stored["rl.updates_per_batch"] == 1 and not (
+        stored["lora.rank"] or stored["lora.adapter_path"]
+    )
+    return "engine" if is_engine else "trainer"
+
+
+def _workers_got_json(stored: Stored) -> bool:
+    """Up to 0.3.0, a source's prompts reached workers as JSON. A reward that ran inside the rollout
+    role has always got the source's own types."""
+    if "data.chat_template" in stored:  # that key came with 0.4.0
+        return False
+    is_own = not (stored["data.path"] or stored["rl.data_source"].startswith("torchtitan_rl_ft."))
+    in_file = any(PluginSpec.parse(spec).is_file for spec in reward_specs(stored["rl.reward"]))
+    has_environment = any(stored[f"environment.{key}"] for key in ("factory", "agent", "tools"))
+    return is_own and bool(in_file or stored["rl.isolate_rewards"] or has_environment)
+
+
+ADDED: dict[str, Callable[[Stored], Any]] = {
+    "rl.clip_against": _clip_against,
+    "rl.data_source_as_json": _workers_got_json,
+}
+"""A key -> the value that a run which lacks it had in effect."""
+
+NEW_DEFAULTS = (
+    # These follow the host.
+    "fault_tolerance.process_group",
+    "training.disable_cuda_graphs",
+    # Safe defaults: failed calls, and calls that overlap.
+    "environment.error_reward",
+    "environment.timeout_reward",
+    "rl.reward_concurrency",
+    "rl.reward_workers",
+)
+"""A stored run gets today's default for these keys, unless the user has set them."""
+
+MERGED: dict[str, Merge] = {}
+"""A key -> those that it replaces. It counts as set if the user has set any of them."""
+
+RESPELLED: dict[str, dict[Any, Any]] = {}
+"""A key -> a stored value -> today's."""
+
+MOVED = {
+    "torchtitan_rl_ft.rollout.tasks.math:MathProblems": (
+        "torchtitan_rl_ft.upgrade.math_problems:MathProblems"
+    ),
+    "torchtitan_rl_ft.rollout.tasks.math:MathReward": "math",
+}
+"""A stored "module:name", or a module or package -> today's. A built-in reward takes no options."""
