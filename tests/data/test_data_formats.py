@@ -15,7 +15,7 @@ import pytest
 from data_files import jsonl, pairs, source, sums, turn, write
 
 from torchtitan_rl_ft.config.errors import ConfigError
-from torchtitan_rl_ft.data.formats import arrow_rows, json_rows
+from torchtitan_rl_ft.data.formats import arrow_rows
 
 PAIRS = [('A café, "large"\nor small?', "007"), ("When?", "2024-01-02")]
 ROWS = [{"question": q, "answer": a} for q, a in PAIRS]
@@ -35,7 +35,8 @@ def columnar(table, writer=pq.ParquetWriter):
 
 
 SAME = {
-    **{f"{e}.jsonl": LINES.encode(e) for e in ("utf-8-sig", "utf-16", "utf-16-be", "utf-32")},
+    "bom.jsonl": LINES.encode("utf-8-sig"),
+    "bom.json": json.dumps(ROWS).encode("utf-8-sig"),
     "cr.jsonl": LINES.replace("\n", "\r"),
     "pasted.jsonl": f"```jsonl\n// note\n{LINES}\n```\n",
     "commas.jsonl": LINES.replace("\n", ",\n"),
@@ -52,17 +53,22 @@ SAME = {
     "pandas.json": json.dumps({k: dict(enumerate(v)) for k, v in TABLE.to_pydict().items()}),
     "split.json": json.dumps({"columns": ["question", "answer"], "data": PAIRS}),
     "a.jsonl.gz": gzip.compress(LINES.encode()),
-    "unpacked.jsonl.gz": LINES,
+    "a.JSONL.GZ": gzip.compress(LINES.encode()),
     "a.jsonl.zst": pa.compress(LINES.encode(), "zstd", asbytes=True),
     "a.csv.bz2": bz2.compress(sheet().encode()),
     "a.csv.xz": lzma.compress(sheet().encode()),
     "excel.csv": sheet().replace("\n", "\r\n").encode("utf-8-sig"),
-    "ansi.csv": sheet(";").encode("cp1252"),
-    "unicode.txt": sheet("\t").encode("utf-16"),
+    "semicolons.csv": sheet(";"),
+    "bars.csv": sheet("|"),
+    "tabs.txt": sheet("\t"),
+    "capitals.CSV": sheet().replace("Question,Answer", "QUESTION ,ANSWER "),
+    "gaps.csv": sheet().replace("When", "\n  \n,\nWhen"),
+    "ends.csv": sheet().replace("r\n", "r,\n", 1).replace("007", "007,") + ",,\n",
+    "exported.csv": "# Exported: Monday, 3 May\n# Source: shop\n" + sheet(),
+    "week.csv": "Questions, week 3\n" + sheet(";"),
     "declared.csv": "sep=;\n" + sheet(";"),
     "title.csv": f"Questions,\n,\n{sheet()},\n",
     "pasted.csv": f"```csv\n{sheet()}```\n",
-    "total.csv": sheet() + "Total,7\n",
     "padded.csv": sheet(", "),
     "concatenated.csv": sheet().replace("When", "\ufeffQuestion,Answer\nWhen"),
     "a.parquet": columnar(TABLE),
@@ -93,6 +99,23 @@ REFUSED = {
     "null.json": (json.dumps([*ROWS, {"question": "a"}], indent=1), "line 10: no answer"),
     "cut.json": (json.dumps(ROWS)[:-1], "cut off"),
     "cut.jsonl.gz": (gzip.compress(LINES.encode())[:-9], "cut off"),
+    "cut.jsonl.zst": (SAME["a.jsonl.zst"][:-9], "cut off"),
+    "cut.csv.bz2": (SAME["a.csv.bz2"][:-9], "cut off"),
+    "cut.csv.xz": (SAME["a.csv.xz"][:-9], "cut off"),
+    "unpacked.jsonl.gz": (LINES, "remove .gz from its name"),
+    "packed.jsonl": (SAME["a.jsonl.gz"], "compressed, .*add .gz"),
+    "syntax.json": (json.dumps(ROWS, indent=1).replace('"When', "When"), "line 7: not valid JSON"),
+    "polish.csv": ("question,answer\nCity?,Łódź\n".encode("cp1250"), "line 2: .*data.encoding"),
+    "far.csv": (b"q,a\n" + (b"x" * 999 + b",1\n") * 2000 + b"\xe9,1", "line 2002: .*data.encoding"),
+    "ansi.json": (b'[\n{"question": "caf\xe9"}]', "line 2: .*caf.*data.encoding"),
+    "utf16.csv": (sheet().encode("utf-16"), "line 1: .*data.encoding"),
+    "utf16le.csv": ("question\na\n".encode("utf-16-le"), "neither UTF-8 .*data.encoding"),
+    "surrogate.jsonl": ('{"question": "\\ud83d"}', "line 1: .*surrogate pair"),
+    "details.csv": ("Author,Anna\n" + sheet(), "line 2: .*line 1 has as many values"),
+    "week.csv": ("Questions, week 3\n" + sheet(), "line 2: .*line 1 has as many values"),
+    "value.csv": ("front,back\nnot output,input\nq,a\n", "line 2: .*line 1 has as many values"),
+    "column.csv": ("front\nq1\n\ntext\nq2\n", "line 4: .*line 1 has as many values"),
+    "title.csv": ("Questions\nfront;back\nx;y\n", "line 1: .*only column, or a title"),
     "wide.csv": (sheet() + "a, b,1\n", "line 5: 3 cells"),
     "short.csv": (sheet() + "a\n", "line 5: no answer"),
     "quote.csv": (sheet() + '"a,1\nb,2\n', "line 5: unbalanced quotes"),
@@ -199,12 +222,53 @@ def test_real_tabs_and_line_breaks_are_not_taken_for_latex(tmp_path):
     assert [p for p, _ in pairs(source(path))] == texts
 
 
-@pytest.mark.parametrize("chunk", [1, 7, 64])
-def test_an_array_is_read_across_windows(tmp_path, monkeypatch, chunk):
-    monkeypatch.setattr(json_rows, "CHUNK", chunk)
+def test_a_row_of_an_array_has_its_line(tmp_path):
     opened = source(write(tmp_path / "a.json", "// note\n" + json.dumps(ROWS * 9, indent=1)))
     assert pairs(opened) == PAIRS * 9
     assert opened.row(17).origin.endswith("a.json, line 71")
+
+
+@pytest.mark.parametrize("encoding", ["cp1250", "utf-8", "utf-16", "utf-16-be", "utf-32"])
+@pytest.mark.parametrize(
+    ("name", "text"),
+    [("a.csv", "question;answer\nCity?;Łódź\n"), ("a.jsonl", jsonl({"q": "City?", "a": "Łódź"}))],
+)
+def test_text_is_read_in_the_named_encoding(tmp_path, name, text, encoding):
+    opened = source(write(tmp_path / name, text.encode(encoding)), encoding=encoding)
+    assert pairs(opened) == [("City?", "Łódź")] and not opened.warnings
+
+
+@pytest.mark.parametrize(
+    ("saved", "keys", "message"),
+    [
+        ("cp1250", {"skip_bad_rows": True}, "line 3: not UTF-8 text near 'City.*data.encoding"),
+        ("cp1250", {"encoding": "ascii"}, "line 3: not ascii text"),
+        ("utf-16-le", {"encoding": "utf-16"}, "line 1: not utf-16 text"),
+        ("utf-8", {"encoding": "cp1250"}, "is UTF-8, which data.encoding"),
+        ("utf-8-sig", {"encoding": "cp1250"}, "is UTF-8, which data.encoding"),
+    ],
+)
+def test_a_wrong_encoding_neither_garbles_nor_drops_rows(tmp_path, saved, keys, message):
+    path = write(tmp_path / "a.csv", "question,answer\n1+1,2\nCity?,Łódź\n".encode(saved))
+    with pytest.raises(ConfigError, match=f"a.csv.* {message}") as e:
+        source(path, **keys)
+    assert len(e.value.problems) == 1
+
+
+@pytest.mark.parametrize(
+    ("text", "keys", "expected"),
+    [
+        ("question,answer\nTotal,5\nq,007\n", {}, [("Total", "5"), ("q", "007")]),
+        ("question,answer\nq,NA\nr,1.10\n", {}, [("q", "NA"), ("r", "1.10")]),
+        ("Quiz\n\nquestion\na; b\nc\n", {}, [("a; b", None), ("c", None)]),
+        ("Questions\nfront;back\nq;a\n", {"prompt_key": "front"}, [("q", None)]),
+        ('question\n"a;b"\n"c;d"\n', {}, [("a;b", None), ("c;d", None)]),
+        ("front,back\nq,input\n", {"prompt_key": "front", "answer_key": "back"}, [("q", "input")]),
+    ],
+)
+def test_every_row_below_the_header_stays_as_it_is(tmp_path, text, keys, expected):
+    opened = source(write(tmp_path / "a.csv", text), **keys)
+    assert pairs(opened) == expected and not opened.warnings
 
 
 def test_an_unquoted_tsv_in_a_named_encoding(tmp_path):
@@ -263,20 +327,15 @@ def test_lack_of_memory_is_not_called_damage(tmp_path, monkeypatch, error):
 
 
 @pytest.mark.parametrize("version", [1, float("nan")])
-def test_an_object_with_all_rows_has_its_own_limit(tmp_path, monkeypatch, version):
+def test_an_object_with_all_rows_may_exceed_the_limit_of_a_row(tmp_path, version):
     text = json.dumps({"version": version, "data": [{"q": "x" * 10**5}] * 50})
     path = write(tmp_path / "a.json.gz", gzip.compress(text.encode(), 1))
     assert source(path).rows == 50
-    monkeypatch.setattr(json_rows, "MAX_DOCUMENT", 2 << 20)
-    with pytest.raises(ConfigError, match="limit is 2 MiB; save the rows as JSON Lines"):
-        source(path)
 
 
 def test_doubtful_data_gets_warnings(tmp_path):
-    content = "question,answer,context\nwhé,1,c\nwhé,2\n".encode("cp1252")
-    encoding, short, conflict, context = source(write(tmp_path / "a.csv", content)).warnings
-    assert "Windows-1252" in encoding and "line 3: fewer cells" in short
+    content = "question,answer,context\nwhé,1,c\nwhé,2\n"
+    short, conflict, context = source(write(tmp_path / "a.csv", content)).warnings
+    assert "line 3: fewer cells" in short
     assert "line 2 and" in conflict and "line 3: the same prompt" in conflict
     assert "not 'context'" in context
-    path = write(tmp_path / "b.csv", "front,back\nopposite of output,input\nq1,a1\n")
-    assert "line 2 is the header" in source(path).warnings[0]

@@ -101,6 +101,7 @@ def test_a_table_is_found_without_a_prompt_column(opened, name, text):
     [
         ("Levels\nid,note,size\n1,,4\n2,,5\n", {"id": "1", "note": "", "size": "4"}),
         ('id,board\n1,"a|b\nc|d\ne|f\ng|h"\n', {"id": "1", "board": "a|b\nc|d\ne|f\ng|h"}),
+        (",id,size\n0,a,4\n1,b,5\n", {"column_1": "0", "id": "a", "size": "4"}),
         ("# Exported today\nword\nplum\npear\n", {"word": "plum"}),
         ("My words\n\nword\nplum\npear\n", {"word": "plum"}),
         ("word\nplum;tree\npear\nfig\n", {"word": "plum;tree"}),

@@ -147,6 +147,10 @@ def is_prompt_column(name: str, options: ReadOptions) -> bool:
     return fold(name) in map(fold, names or PROMPT_COLUMNS)
 
 
+def is_answer_column(name: str, options: ReadOptions) -> bool:
+    return fold(name) in map(fold, [options.answer_key] if options.answer_key else ANSWER_COLUMNS)
+
+
 def detect_layout(name: str, sample: list[Row], options: ReadOptions) -> Layout:
     """The layout of the data `name`. Raises DataError with the columns found."""
     columns = Columns(name, sample)

@@ -1,74 +1,87 @@
-"""Text files: compression, encoding, and lines of bounded length."""
+"""Opens data files. The name says how a file is compressed, and `data.encoding` how its text is
+encoded."""
 
 from __future__ import annotations
 
 import bz2
 import codecs
+import contextlib
 import gzip
 import io
 import lzma
-import re
-from collections.abc import Iterator
+from collections.abc import Callable, Generator, Iterator
+from functools import partial
 from pathlib import Path
 from typing import IO, Any
 
 import pyarrow as pa
 
 from torchtitan_rl_ft.data.image_files import EMBEDDED, MAX_EMBEDDED_CHARS
-from torchtitan_rl_ft.data.records import BadRow, DataError, DataFile, ReadOptions
+from torchtitan_rl_ft.data.records import BadRow, DataError, DataFile, ReadOptions, excerpt
 
-UNDECODABLE = (
-    "the text is not valid Unicode; save the file as UTF-8, or name its encoding in data.encoding"
+HEAD_BYTES = 1 << 20
+"""How much of a file is read to tell its format."""
+
+# Not `fsspec.open`, which takes a zstd file that is cut off for a shorter one.
+COMPRESSIONS: dict[str, Callable[[Path], Any]] = {
+    ".gz": gzip.open,
+    ".gzip": gzip.open,
+    ".bz2": bz2.open,
+    ".xz": lzma.open,
+    ".zst": partial(pa.input_stream, compression="zstd"),
+}
+ENCODING_ADVICE = (
+    'save the file as UTF-8, or set data.encoding to its encoding, such as "cp1252", "gbk" or '
+    '"utf-16"'
 )
-TOO_MUCH_EMBEDDED = (
+_TOO_MUCH_EMBEDDED = (
     f"the row's images exceed the limit of {MAX_EMBEDDED_CHARS >> 20} MiB of Base64; store them "
     "as files"
-)
-_BOMS = (
-    ((codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE), "utf-32"),  # starts like UTF-16's
-    ((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE), "utf-16"),
-    ((codecs.BOM_UTF8,), "utf-8-sig"),
 )
 
 
 def open_bytes(path: Path) -> Any:
-    """The decompressed content. The first bytes decide the compression, not the name."""
-    with open(path, "rb") as f:
-        magic = f.read(6)
-    for start, module in ((b"\x1f\x8b", gzip), (b"BZh", bz2), (b"\xfd7zXZ", lzma)):
-        if magic.startswith(start):
-            return module.open(path, "rb")
-    if magic.startswith(b"\x28\xb5\x2f\xfd"):
-        return pa.input_stream(path, compression="zstd")
-    return open(path, "rb")
+    """The decompressed content."""
+    return COMPRESSIONS.get(path.suffix.lower(), partial(open, mode="rb"))(path)
 
 
-def open_text(path: Path, encoding: str) -> IO[str]:
-    """Undecodable bytes become lone surrogates, so that the row that has them can be named."""
-    return io.TextIOWrapper(open_bytes(path), encoding, errors="surrogateescape")
+@contextlib.contextmanager
+def open_text(file: DataFile, encoding: str) -> Generator[IO[str]]:
+    """Raises DataError if the block reads bytes that are not valid in `encoding`."""
+    try:
+        with io.TextIOWrapper(open_bytes(file.path), encoding) as text:
+            yield text
+    except UnicodeError as e:
+        line, near = _first_undecodable(file.path, encoding)
+        raise DataError(
+            f"{file.name}, line {line}: not {encoding} text{near}; {ENCODING_ADVICE}"
+        ) from e
 
 
-def detect_encoding(file: DataFile, head: bytes, given: str, warnings: list[str]) -> str:
-    """The encoding of a file that starts with `head`. Raises DataError if it is not text."""
-    for marks, encoding in _BOMS:
-        if head.startswith(marks):
-            return encoding
-    if given:
-        return given
-    if re.match(rb"([^\0]\0){2}", head):
-        return "utf-16-le"
-    if re.match(rb"(\0[^\0]){2}", head):
-        return "utf-16-be"
-    if b"\0" in head[:32]:
-        raise DataError(f"{file.name}: not a JSONL, JSON, CSV, TSV, Parquet or Arrow file")
-    text = codecs.getincrementaldecoder("utf-8")("surrogateescape").decode(head)
-    # Western text has isolated accents; long runs of high bytes mean another script.
-    if not text.isascii() and not re.search("[^\0-\x7f\udc80-\udcff]|[\udc80-\udcff]{4}", text):
-        warnings.append(
-            f"{file.name}: not UTF-8, read as Windows-1252; set data.encoding if that is wrong"
+def _first_undecodable(path: Path, encoding: str) -> tuple[int, str]:
+    """The line, and its start for a message. A stream's error only has the place in its buffer."""
+    with (
+        io.TextIOWrapper(open_bytes(path), encoding, "replace") as marked,
+        io.TextIOWrapper(open_bytes(path), encoding, "ignore") as unmarked,
+        contextlib.suppress(UnicodeError),  # "utf-16" refuses a file without a byte order mark
+    ):
+        for number, line in enumerate(marked, 1):
+            if line != unmarked.readline():
+                return number, f" near {excerpt(line[max(0, line.find(chr(0xFFFD)) - 30) :])}"
+    return 1, ""
+
+
+def refuse_utf8(file: DataFile, start: bytes, encoding: str) -> None:
+    """Raises DataError if `encoding` would garble a UTF-8 file. The key applies to all files of a
+    job, and an encoding such as cp1252 accepts nearly any bytes."""
+    if start.isascii() or codecs.lookup(encoding).name.startswith("utf-8"):
+        return
+    with contextlib.suppress(UnicodeDecodeError):
+        codecs.getincrementaldecoder("utf-8")().decode(start, final=len(start) < HEAD_BYTES)
+        raise DataError(
+            f'{file.name} is UTF-8, which data.encoding = "{encoding}" would garble; save all text '
+            "files of the job as UTF-8, and unset the key"
         )
-        return "cp1252"
-    return "utf-8"
 
 
 def bounded_lines(text: IO[str], options: ReadOptions) -> Iterator[str | BadRow]:
@@ -83,7 +96,7 @@ def bounded_lines(text: IO[str], options: ReadOptions) -> Iterator[str | BadRow]
         if fits:
             yield line.lstrip("\ufeff")  # concatenated files keep their byte order marks
             continue
-        yield BadRow(TOO_MUCH_EMBEDDED) if len(line) > limit else options.too_large()
+        yield BadRow(_TOO_MUCH_EMBEDDED) if len(line) > limit else options.too_large()
         if not options.skip_bad_rows:
             return
         while line and not line.endswith("\n"):

@@ -8,7 +8,6 @@ from typing import Any
 import msgspec
 
 from torchtitan_rl_ft.data.records import BadRow, ReadOptions
-from torchtitan_rl_ft.data.text import UNDECODABLE
 
 
 def _other(value: Any) -> str:
@@ -26,7 +25,7 @@ def row_json(row: dict[str, Any] | BadRow, options: ReadOptions) -> bytes:
     try:
         data = encode(row)
     except UnicodeError:
-        raise BadRow(UNDECODABLE) from None
+        raise BadRow("the text has half of a Unicode surrogate pair; remove it") from None
     except (TypeError, ValueError, RecursionError) as e:
         raise BadRow(f"a value cannot be stored as JSON: {e}") from None
     if len(data) > options.max_row_bytes:

@@ -139,7 +139,7 @@ class DataSection:
     """Subset of the evaluation data. Empty: data.subset if both come from the same path."""
 
     encoding: str = ""
-    """Encoding of text files, such as "gbk". Empty: detect UTF-8, UTF-16 or Windows-1252."""
+    """Encoding of all the job's text files, such as "cp1252", "gbk" or "utf-16". Empty: UTF-8."""
 
     skip_bad_rows: bool = False
     """Leave out unusable rows with a warning instead of refusing the data."""

@@ -14,10 +14,16 @@ from torchtitan_rl_ft.data.formats.arrow_rows import MAGIC, read_arrow
 from torchtitan_rl_ft.data.formats.csv_rows import read_csv
 from torchtitan_rl_ft.data.formats.json_rows import looks_like_json, read_json
 from torchtitan_rl_ft.data.records import DataError, DataFile, ImageRule, ReadOptions, Record
-from torchtitan_rl_ft.data.text import detect_encoding, open_bytes, open_text
+from torchtitan_rl_ft.data.text import (
+    COMPRESSIONS,
+    ENCODING_ADVICE,
+    HEAD_BYTES,
+    open_bytes,
+    open_text,
+    refuse_utf8,
+)
 from torchtitan_rl_ft.data.values import decode
 
-HEAD_BYTES = 1 << 20
 FORMATS = {
     **dict.fromkeys((".parquet", ".pq"), "Parquet"),
     **dict.fromkeys((".arrow", ".feather"), "Arrow"),
@@ -30,12 +36,15 @@ _NOT_DATA = {
     rb"(?i)\s*<(!doctype|html)": "an HTML page, not the data; download the raw file",
     rb"PK\x03\x04|\xd0\xcf\x11\xe0": "an Excel workbook or zip archive; save as CSV, or unpack it",
     rb"(?s).{257}ustar[ ]*\0": "a tar archive; unpack it",
+    rb"\x1f\x8b|BZh\d1AY&SY|\xfd7zXZ|\x28\xb5\x2f\xfd": "compressed, but its name does not say "
+    "so; add .gz, .bz2, .xz or .zst to the name, or unpack it",
 }
 
 
 def data_suffix(path: Path) -> str:
     """`.jsonl` for `a.JSONL.gz`; empty if the name is not that of a data file."""
-    suffix = Path(re.sub(r"\.(gz|gzip|bz2|xz|zst)$", "", path.name.lower())).suffix
+    name = Path(path.name.lower())
+    suffix = Path(name.stem).suffix if name.suffix in COMPRESSIONS else name.suffix
     return suffix if suffix in FORMATS else ""
 
 
@@ -48,7 +57,7 @@ def read_records(file: DataFile, options: ReadOptions, warnings: list[str]) -> I
     try:
         yield from _object_rows(file, options) if file.kind else _read(file, options, warnings)
     except (*_READ_ERRORS, MemoryError) as e:
-        raise DataError(f"{file.name} cannot be read: {_reason(e)}") from e
+        raise DataError(f"{file.name} cannot be read: {_reason(file, e)}") from e
 
 
 def _object_rows(file: DataFile, options: ReadOptions) -> Iterator[Record]:
@@ -58,11 +67,16 @@ def _object_rows(file: DataFile, options: ReadOptions) -> Iterator[Record]:
             yield Record(number, row, "row", types)
 
 
-def _reason(error: Exception) -> str:
+def _reason(file: DataFile, error: Exception) -> str:
     # Parquet's decoders report a failed allocation as an OSError.
     if isinstance(error, MemoryError) or re.search("(?i)alloc|out of memory", str(error)):
         return "there is not enough memory; allow the job more, or remove the largest columns"
-    return getattr(error, "strerror", None) or f"it is damaged or cut off ({str(error).strip()})"
+    if reason := getattr(error, "strerror", None):
+        return reason
+    reason = f"it is damaged or cut off ({str(error).strip()})"
+    if (suffix := file.path.suffix).lower() in COMPRESSIONS:
+        reason += f"; if it is not compressed, remove {suffix} from its name"
+    return reason
 
 
 def _read(file: DataFile, options: ReadOptions, warnings: list[str]) -> Iterator[Record]:
@@ -74,10 +88,16 @@ def _read(file: DataFile, options: ReadOptions, warnings: list[str]) -> Iterator
     for pattern, what in _NOT_DATA.items():
         if re.match(pattern, start):
             raise DataError(f"{file.name} is {what}")
-    encoding = detect_encoding(file, start, options.encoding, warnings)
-    head = re.sub(r"\r\n?", "\n", start.decode(encoding, "replace")).lstrip("\ufeff")
+    encoding = options.encoding or "UTF-8"
+    refuse_utf8(file, start, encoding)
+    with open_text(file, encoding) as text:
+        head = text.read(HEAD_BYTES).lstrip("\ufeff")
+    if "\0" in head[:4]:
+        raise DataError(
+            f"{file.name} is neither {encoding} text nor Parquet or Arrow; {ENCODING_ADVICE}"
+        )
     named = FORMATS.get(data_suffix(file.path), "CSV")
-    with open_text(file.path, encoding) as text:
+    with open_text(file, encoding) as text:
         if named == "JSON" or looks_like_json(head):
             yield from read_json(file, text, head, options)
         elif named == "CSV":

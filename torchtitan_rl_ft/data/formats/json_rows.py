@@ -13,14 +13,9 @@ from typing import IO, Any
 
 import msgspec
 
-from torchtitan_rl_ft.data.image_files import EMBEDDED, MAX_EMBEDDED_CHARS
 from torchtitan_rl_ft.data.layout import is_prompt_column
 from torchtitan_rl_ft.data.records import BadRow, DataError, DataFile, ReadOptions, Record, excerpt
-from torchtitan_rl_ft.data.text import TOO_MUCH_EMBEDDED, bounded_lines
-
-CHUNK = 1 << 20
-MAX_DOCUMENT = 64 << 20
-"""Size limit of a single object that holds all rows, which has to be decoded at once."""
+from torchtitan_rl_ft.data.text import bounded_lines
 
 # Between rows: white space, commas, comment lines, Markdown fences and end-of-file marks.
 _FILLER = re.compile(r"(?:[\s,\ufeff\x1a]+|(?://|#|```)[^\n]*)*+")
@@ -45,7 +40,7 @@ def read_json(file: DataFile, text: IO[str], head: str, options: ReadOptions) ->
         by_line = not first.rstrip().endswith(("{", "[")) and not rest.startswith('"')
     else:
         by_line = ".json" not in map(str.lower, file.path.suffixes)
-    return _lines(text, options) if by_line else _Document(file, text, options).records()
+    return _lines(text, options) if by_line else _document(file, text.read(), options)
 
 
 def _lines(text: IO[str], options: ReadOptions) -> Iterator[Record]:
@@ -97,96 +92,31 @@ def _explain(error: Exception) -> str:
     return f"not valid JSON ({error.msg.removesuffix(' starting at')}) near {near}{hint}"
 
 
-class _Document:
-    """An array of rows or a series of indented objects, decoded through a sliding window."""
-
-    def __init__(self, file: DataFile, text: IO[str], options: ReadOptions) -> None:
-        self._file, self._text, self._options = file, text, options
-        self._window, self._at, self._line = "", 0, 1
-
-    def records(self) -> Iterator[Record]:
-        in_array, count = False, 0
-        while char := self._peek():
-            if char == ("]" if in_array else "["):
-                in_array = not in_array
-                self._advance(self._at + 1)
-                continue
-            line, may_hold_all = self._line, count == 0 and not in_array
-            value = self._value(may_hold_all or self._options.skip_bad_rows)
-            count += 1
-            if may_hold_all and not self._peek() and (rows := _unwrap(value, self._options)):
-                yield from (Record(i, _as_row(row), "row") for i, row in enumerate(rows, 1))
-            elif line == 1 and in_array:
-                yield Record(count, _as_row(value), "row")
-            else:
-                yield Record(line, _as_row(value))
-        if in_array:
-            raise self._error("the array has no closing ]; the file seems to be cut off")
-
-    def _peek(self) -> str:
-        """The next character that is not filler; empty at the end of the file."""
-        while (end := _after_filler(self._window, self._at)) + 3 > len(self._window):
-            if not self._extend():
-                break
-        self._advance(end)
-        return self._window[end : end + 1]
-
-    def _value(self, may_be_large: bool) -> Any:
-        limit = max(self._options.max_row_bytes, MAX_DOCUMENT if may_be_large else 0)
-        while True:
-            try:
-                value, end = _DECODER.raw_decode(self._window, self._at)
-            except json.JSONDecodeError as e:
-                ran_out = e.msg.startswith("Unterminated") or e.pos + 16 > len(self._window)
-                if ran_out and self._extend_value(limit):
-                    continue
-                self._advance(e.pos)
-                raise self._error(_explain(e)) from None
-            except (ValueError, RecursionError) as e:
-                raise self._error(_explain(e)) from None
-            self._advance(end)
-            return value
-
-    def _extend_value(self, limit: int) -> bool:
-        """Read on until the window may hold the whole value. False at the end of the file."""
-        extended = False
-        while (size := len(self._window) - self._at) <= limit or EMBEDDED.search(
-            self._window, self._at, self._at + self._options.max_row_bytes
-        ):
-            if size > limit + MAX_EMBEDDED_CHARS:
-                raise self._error(TOO_MUCH_EMBEDDED)
-            if not self._extend():
-                return extended
-            if not _is_unfinished(self._window):
-                return True
-            extended = True
-        if limit == self._options.max_row_bytes:
-            raise self._error(str(self._options.too_large()))
-        raise self._error(
-            f"the JSON object is too large: the size limit is {limit >> 20} MiB; save the rows as "
-            "JSON Lines or as a plain array, which can have any size"
+def _document(file: DataFile, text: str, options: ReadOptions) -> Iterator[Record]:
+    """An array of rows, a series of indented objects, or one object that holds all rows."""
+    in_array, count, line, counted, end = False, 0, 1, 0, 0
+    while (start := _after_filler(text, end)) < len(text):
+        line, counted = line + text.count("\n", counted, start), start
+        if text[start] == ("]" if in_array else "["):
+            in_array, end = not in_array, start + 1
+            continue
+        try:
+            value, end = _DECODER.raw_decode(text, start)
+        except (ValueError, RecursionError) as e:
+            line = getattr(e, "lineno", line)
+            raise DataError(f"{file.name}, line {line}: {_explain(e)}") from None
+        count += 1
+        is_all = count == 1 and not in_array and _after_filler(text, end) == len(text)
+        if is_all and (rows := _unwrap(value, options)):
+            yield from (Record(i, _as_row(row), "row") for i, row in enumerate(rows, 1))
+        elif line == 1 and in_array:
+            yield Record(count, _as_row(value), "row")
+        else:
+            yield Record(line, _as_row(value))
+    if in_array:
+        raise DataError(
+            f"{file.name}, line {line}: the array has no closing ]; the file seems to be cut off"
         )
-
-    def _extend(self) -> bool:
-        if more := self._text.read(max(CHUNK, len(self._window) - self._at)):
-            self._window, self._at = self._window[self._at :] + more, 0
-        return bool(more)
-
-    def _advance(self, to: int) -> None:
-        self._line += self._window.count("\n", self._at, to)
-        self._at = to
-
-    def _error(self, problem: str) -> DataError:
-        return DataError(f"{self._file.name}, line {self._line}: {problem}")
-
-
-def _is_unfinished(text: str) -> bool:
-    """Whether `text` ends within its first value. Unlike decoding, this builds no objects."""
-    try:
-        msgspec.json.decode(text, type=msgspec.Raw)
-    except (ValueError, RecursionError) as e:
-        return "truncated" in str(e)
-    return False
 
 
 def _unwrap(value: Any, options: ReadOptions) -> list[Any]:
