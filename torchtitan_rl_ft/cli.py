@@ -15,7 +15,6 @@ import sys
 from collections.abc import Callable, Generator, Mapping, Sequence
 from typing import TYPE_CHECKING
 
-from torchtitan_rl_ft import home
 from torchtitan_rl_ft.commands import key_help
 from torchtitan_rl_ft.commands.arguments import ROLES, parse
 from torchtitan_rl_ft.commands.init import JOB_FILE, in_place_of_a_file, lacks_a_file, write_job
@@ -92,11 +91,7 @@ def _require_torchtitan() -> None:
 def _command(args: argparse.Namespace, overrides: list[Override]) -> int:
     if args.command in _NEED_TORCHTITAN:
         _require_torchtitan()
-    home.move_caches()
-    try:
-        return _COMMANDS[args.command](args, overrides)
-    except home.NoPrivateFolder as e:
-        raise ConfigError(str(e)) from None
+    return _COMMANDS[args.command](args, overrides)
 
 
 def _script_overrides(file: str | None, values: Mapping[str, object]) -> list[Override]:

@@ -17,7 +17,6 @@ import sys
 import traceback
 from collections.abc import Callable
 
-from torchtitan_rl_ft import home
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.exit_codes import SECOND_OPINION, ExitCode, MemoryExit
 from torchtitan_rl_ft.host import hangup
@@ -51,8 +50,6 @@ def main() -> int:
     output.relay_native_errors()
     heartbeat.begin_early()
     clock.watch()
-    if not is_supervised():  # torchrun may have started this rank
-        home.move_caches()
     import_libraries()
     import torchtitan.train
 

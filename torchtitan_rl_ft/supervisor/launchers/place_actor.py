@@ -18,7 +18,6 @@ from typing import Any
 
 from torchtitan_rl_ft.concurrency.changes import Changes
 from torchtitan_rl_ft.concurrency.tasks import in_background
-from torchtitan_rl_ft.home import with_caches
 from torchtitan_rl_ft.host.local_folder import private_folder
 from torchtitan_rl_ft.host.memory import HELD_MEMORY_ENV, HeldMemory
 from torchtitan_rl_ft.host.network import ADDRESS_ENV, interface_of
@@ -224,7 +223,6 @@ class PlaceActor:
         env |= {**spec.env, **self._env, ADDRESS_ENV: address, LIVE_ENV: str(self._live.path)}
         env |= self._held.env if self._held else {HELD_MEMORY_ENV: ""}
         env[BOARD_ENV] = str(Board.of(self._live.path).path)
-        env = with_caches(env)  # this node has a home folder of its own
         if spec.preload is not None:
             spec = replace(spec, preload=replace(spec.preload, argv=start.here(spec.preload.argv)))
         with spec.log.open("a") as log:
