@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from typing import Any, Literal
 
 import msgspec
+import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -57,6 +58,7 @@ def test_annotations_that_no_file_can_hold_are_refused(annotation: Any) -> None:
         (float, True, "expected float, got bool True"),
         (float, float("nan"), "expected a finite number, got nan"),
         (float, float("inf"), "expected a finite number, got inf"),
+        pytest.param(float, 10**400, "expected float, got int 1000", id="too large"),
         (bool, 1, "expected bool, got int 1"),
         (str, 1, "expected str, got int 1"),
         (str, None, "expected str, got NoneType None"),
@@ -77,6 +79,9 @@ def test_wrong_values_say_what_was_expected(annotation: Any, value: Any, message
     ("annotation", "value", "result"),
     [
         (float, 1, 1.0),
+        (float, np.float64(0.5), 0.5),
+        (float | Literal["auto"], "auto", "auto"),
+        (str | list[str], ["a"], ["a"]),
         (str | None, "none", None),
         (float | None, "none", None),
         (str, "none", "none"),

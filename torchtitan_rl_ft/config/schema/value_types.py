@@ -15,6 +15,8 @@ import msgspec
 from torchtitan_rl_ft.config.errors import near_miss
 
 _SCALARS = {bool: "bool", int: "int", float: "float", str: "str"}
+_BASES: dict[str, Any] = {name: kind for kind, name in _SCALARS.items()}
+_BASES |= {"list": list, "table": dict, "any": Any}
 _NONE_WORDS = ("none", "None", "null")
 _LIST = re.compile(r"""\[(\s*["'].*|[^]]*]?)""", re.DOTALL)
 """Unlike a glob such as `[ab]*.jsonl`."""
@@ -83,26 +85,24 @@ class ValueType(msgspec.Struct, frozen=True, omit_defaults=True):
         """
         if self.optional and (value is None or (isinstance(value, str) and value in _NONE_WORDS)):
             return None
-        match self.base:
-            case "any":
-                return value
-            case "float" if isinstance(value, int | float) and not isinstance(value, bool):
-                if not math.isfinite(value):
-                    raise WrongValue(f"expected a finite number, got {value}")
-                return float(value)
-            case "float" if isinstance(value, str) and self.choices:
-                return self._choice(value)
-            case "bool" if isinstance(value, bool):
-                return value
-            case "int" if isinstance(value, int) and not isinstance(value, bool):
-                return value
-            case "str" if isinstance(value, str):
-                return self._choice(value)
-            case "list" | "str" if isinstance(value, list) and self.item is not None:
-                return [self._item(i, v) for i, v in enumerate(value)]
-            case "table" if isinstance(value, dict):
-                return self._table(value)
-        raise WrongValue(f"expected {self}, got {_kind(value)} {_shown(value)}")
+        if isinstance(value, float):
+            value = float(value)  # msgspec refuses subclasses, such as NumPy's
+            if self.base == "float" and not math.isfinite(value):
+                raise WrongValue(f"expected a finite number, got {value}")
+        try:
+            value = msgspec.convert(value, self._outer_type())
+        except msgspec.ValidationError:
+            raise WrongValue(f"expected {self}, got {_kind(value)} {_shown(value)}") from None
+        if self.choices and isinstance(value, str) and value not in self.choices:
+            raise WrongValue(f"expected {self}, got {value!r}{near_miss(value, self.choices)}")
+        if self.item is not None and isinstance(value, list):
+            return [self._item(i, v) for i, v in enumerate(value)]
+        return self._table(value) if self.base == "table" else value
+
+    def _outer_type(self) -> Any:
+        """Items, keys and choices are checked apart, so that an error can suggest the right one."""
+        outer = _BASES[self.base]
+        return outer | list if self.item else outer | str if self.choices else outer
 
     def parse(self, text: str) -> Any:
         """A value from the command line. Lists are `a,b,c` or JSON, tables JSON.
@@ -144,11 +144,6 @@ class ValueType(msgspec.Struct, frozen=True, omit_defaults=True):
             return self.item.accept(value)
         except WrongValue as e:
             raise WrongValue(e.message, f"[{i}]{e.place}" if self.item.keys else "") from None
-
-    def _choice(self, value: str) -> str:
-        if self.choices and value not in self.choices:
-            raise WrongValue(f"expected {self}, got {value!r}{near_miss(value, self.choices)}")
-        return value
 
     def _table(self, value: dict[str, Any]) -> dict[str, Any]:
         if not self.keys:
