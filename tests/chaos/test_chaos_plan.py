@@ -222,7 +222,7 @@ def faults_of(tmp_path: Path, *lines: str, text: str = "", enable: bool = True) 
 def test_faults_that_are_impossible_in_a_job(tmp_path: Path, line: str, message: str) -> None:
     [problem] = job_faults.problems(faults_of(tmp_path, "kill engine-1 at step 1", line))
     assert problem.startswith(f"chaos.faults[1] = {line!r} (")
-    assert "job.toml:" in problem
+    assert "job.toml" in problem
     assert message in problem
 
 

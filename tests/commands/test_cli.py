@@ -42,13 +42,13 @@ def command(*argv: str, cwd: Path) -> subprocess.CompletedProcess[str]:
 
 BAD = {
     "syntax": ("[training]\nsteps = \n", "job.toml:2: invalid value"),
-    "unknown section": ("[trainin]\n", "job.toml:1: unknown section [trainin]; did you mean"),
-    "unknown key": ("[training]\nstepz = 1\n", "job.toml:2: unknown key training.stepz; did you"),
-    "wrong type": ("[training]\nsteps = 1.5\n", "job.toml:2: training.steps: expected int, got"),
-    "bad choice": ('[rl]\nmode = "x"\n', "job.toml:2: rl.mode: expected one of 'sync', 'semi_a"),
+    "unknown section": ("[trainin]\n", "job.toml: unknown section [trainin]; did you mean"),
+    "unknown key": ("[training]\nstepz = 1\n", "job.toml: unknown key training.stepz; did you"),
+    "wrong type": ("[training]\nsteps = 1.5\n", "job.toml: training.steps: expected int, got"),
+    "bad choice": ('[rl]\nmode = "x"\n', "job.toml: rl.mode: expected one of 'sync', 'semi_a"),
     "broken rule": (
         "[rl]\nmax_policy_age = -1\n",
-        "rl.max_policy_age must not be negative: rl.max_policy_age = -1 (job.toml:2)",
+        "rl.max_policy_age must not be negative: rl.max_policy_age = -1 (job.toml)",
     ),
 }
 
@@ -141,7 +141,7 @@ def test_the_quick_check_shows_values_with_their_origins(tmp_path: Path) -> None
     assert rows["training.steps"] == "7\tcommand line"
     assert rows["training.gc_debug"] == "false\tcommand line"
     assert rows["metrics.log_freq"] == "1\tregistry torchtitan_rl_ft:base"
-    assert rows["fault_tolerance.enable"].startswith("true\trl_ft.toml:")
+    assert rows["fault_tolerance.enable"].startswith("true\trl_ft.toml")
     assert rows["fault_tolerance.group_size"].startswith("2\tautomatic: ")
     assert rows["debug.deterministic"] == "false\tdefault"
     assert "the configuration is valid" in done.stderr

@@ -89,7 +89,7 @@ def test_the_config_shares_nothing_with_the_job(tmp_path: Path) -> None:
     ("text", "message"),
     [
         ("[checkpoint]\nkeep_latest_k = 1\n", r"\[checkpoint\] is invalid: We need to maintain"),
-        ("[checkpoint]\ninterval = 0\n", r"\[checkpoint\] .*interval.*job.toml:2"),
+        ("[checkpoint]\ninterval = 0\n", r"\[checkpoint\] .*interval.*job.toml"),
         ("[compile]\nenable_async_tensor_parallel = true\n", r"\[compile\] is invalid: Async TP"),
         ("[debug]\nbatch_invariant = true\n", "TorchTitan rejects the configuration: Batch-inv"),
         ('[activation_checkpoint]\nmode = "memory_budget"\n', "TorchTitan rejects .* compile"),

@@ -27,11 +27,11 @@ def test_command_line_over_file_over_registry_over_default(tmp_path: Path) -> No
     assert [found.get(f"training.{k}") for k in ("steps", "seq_len", "gc_freq")] == [4, 3, 50]
     assert found.sections.rl.kl_coef == 0.5
     assert found.origins["training.steps"] == "command line"
-    assert found.origins["training.seq_len"] == f"{file}:6"
+    assert found.origins["training.seq_len"] == str(file)
     assert found.origins["rl.kl_coef"] == "registry mine:jobs"
     assert found.origins["training.gc_freq"] == "default"
     assert found.given("training.seq_len") and not found.given("rl.kl_coef")
-    assert found.where("training.seq_len") == f"training.seq_len = 3 ({file}:6)"
+    assert found.where("training.seq_len") == f"training.seq_len = 3 ({file})"
 
 
 def test_the_command_line_may_name_the_registry_function(tmp_path: Path) -> None:
@@ -149,25 +149,43 @@ def test_none_can_be_written(tmp_path: Path, value: str) -> None:
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        ("[training]\n\nstepz = 1\n", "3: unknown key training.stepz; did you mean 'training.ste"),
-        ("[trainin]\nsteps = 1\n", r"1: unknown section \[trainin\]; did you mean 'training'"),
-        ("steps = 1\n", r"1: steps is outside any \[section\]; did you mean 'training.steps'"),
-        ('[training]\nsteps = "1"\n', "2: training.steps: expected int, got str '1'"),
-        ('[rl]\nmode = "asink"\n', "2: rl.mode: expected one of .*; did you mean 'async'"),
-        ("[rl]\nseq_len = 1\n", "2: unknown key rl.seq_len; did you mean 'training.seq_len'"),
-        ("[float8]\nx = 1\n", r"1: TorchTitan's \[float8\] is not supported: quantized"),
-        ("[experimental]\n", r"1: TorchTitan's \[experimental\] is not supported"),
-        ('[training]\ndataset = "c4"\n', "2: TorchTitan's training.dataset is not supported"),
-        ("[job]\nprint_config = true\n", "2: TorchTitan's job.print_config .*use debug.print_co"),
-        ('[job]\nconfig_file = "x"\n', "2: job.config_file is for the command line"),
+        (
+            "[training]\n\nstepz = 1\n",
+            "job.toml: unknown key training.stepz; did you mean 'training.ste",
+        ),
+        (
+            "[trainin]\nsteps = 1\n",
+            r"job.toml: unknown section \[trainin\]; did you mean 'training'",
+        ),
+        (
+            "steps = 1\n",
+            r"job.toml: steps is outside any \[section\]; did you mean 'training.steps'",
+        ),
+        ('[training]\nsteps = "1"\n', "job.toml: training.steps: expected int, got str '1'"),
+        ('[rl]\nmode = "asink"\n', "job.toml: rl.mode: expected one of .*; did you mean 'async'"),
+        (
+            "[rl]\nseq_len = 1\n",
+            "job.toml: unknown key rl.seq_len; did you mean 'training.seq_len'",
+        ),
+        ("[float8]\nx = 1\n", r"job.toml: TorchTitan's \[float8\] is not supported: quantized"),
+        ("[experimental]\n", r"job.toml: TorchTitan's \[experimental\] is not supported"),
+        (
+            '[training]\ndataset = "c4"\n',
+            "job.toml: TorchTitan's training.dataset is not supported",
+        ),
+        (
+            "[job]\nprint_config = true\n",
+            "job.toml: TorchTitan's job.print_config .*use debug.print_co",
+        ),
+        ('[job]\nconfig_file = "x"\n', "job.toml: job.config_file is for the command line"),
         (
             '[[optimizer.param_groups]]\npattern = ".*"\noptimizer_nam = "AdamW"\n',
-            r"1: optimizer.param_groups\[0\]: unknown key 'optimizer_nam'; did you mean",
+            r"job.toml: optimizer.param_groups\[0\]: unknown key 'optimizer_nam'; did you mean",
         ),
-        ("[fault_tolerance.deep]\nx = 1\n", "1: unknown key fault_tolerance.deep"),
+        ("[fault_tolerance.deep]\nx = 1\n", "job.toml: unknown key fault_tolerance.deep"),
     ],
 )
-def test_errors_name_key_file_line_and_near_miss(tmp_path: Path, text: str, message: str) -> None:
+def test_errors_name_key_file_and_near_miss(tmp_path: Path, text: str, message: str) -> None:
     with pytest.raises(ConfigError, match=message) as e:
         job(tmp_path, text)
     assert len(e.value.problems) == 1
@@ -236,7 +254,7 @@ def test_the_resolved_file_holds_values_and_origins(tmp_path: Path) -> None:
     assert path == tmp_path / "run" / "config.resolved.json"
     data = json.loads(path.read_text())
     assert data["values"]["rl"]["kl_coef"] == 0.5
-    assert data["origins"]["rl.kl_coef"] == f"{tmp_path / 'job.toml'}:2"
+    assert data["origins"]["rl.kl_coef"] == str(tmp_path / "job.toml")
     assert Resolved.read(path) == Resolved.read(path.parent) == found
 
 
@@ -308,7 +326,7 @@ def test_a_second_name_of_a_key_counts_as_the_first_and_is_found_in_its_line(tmp
     assert resolved.sections.recovery.adlr_autoresume
     assert resolved.sections.recovery.adlr_autoresume_interval == 5
     assert resolved.sections.recovery.exit_interval is None
-    assert resolved.origins["recovery.adlr_autoresume_interval"] == f"{file}:3"
+    assert resolved.origins["recovery.adlr_autoresume_interval"] == str(file)
     resolved = resolve([f"--job.config_file={file}", "--recovery.no-adlr_autoresume"])
     assert not resolved.sections.recovery.adlr_autoresume
 

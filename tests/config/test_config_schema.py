@@ -118,7 +118,7 @@ def test_a_package_can_register_a_section(register, tmp_path: Path) -> None:
         tmp_path, '[greeting]\nwords = ["good", "day"]\n', "--greeting.loud", registry=no_registry
     )
     assert resolved.extra["greeting"] == GreetingSection(words=["good", "day"], loud=True)
-    assert resolved.origins["greeting.words"].endswith("job.toml:2")
+    assert resolved.origins["greeting.words"].endswith("job.toml")
     again = Resolved.read(resolved.with_overrides([]).write(resolved.run_folder).parent)
     assert again.extra == resolved.extra
     with pytest.raises(ConfigError, match="did you mean 'greeting.words'"):

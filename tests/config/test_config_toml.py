@@ -1,4 +1,4 @@
-"""Lines of keys in TOML files, and errors of files."""
+"""How TOML files are found and read, and their errors."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ import os
 from pathlib import Path
 
 import pytest
-import tomli
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -14,81 +13,11 @@ from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.loading.file_values import file_values
 from torchtitan_rl_ft.config.loading.toml_file import (
     TomlFile,
-    key_lines,
     parse_toml,
     read_toml,
     shipped,
 )
 from torchtitan_rl_ft.config.schema.keys import load_schema
-
-DOCUMENT = '''\
-# a comment with [brackets] and "quotes"
-[job] # x = 1
-dump_folder = "a[b # no comment"
-description = """many
-lines = 3
-[no]"""
-[ optimizer ]
-lr = 3e-3
-args = [
-  "a = 1", # [x]
-  "b",
-]
-inline = {a = [1, 2], b = """x
-y"""}
-[[optimizer.param_groups]]
-pattern = '.*"'
-[[optimizer.param_groups]]
-pattern = "\\"["
-optimizer_kwargs = {lr = 1, betas = [0.9,
- 0.95]}
-[rl]
-"mode" = "sync"
-a.b = 1'''
-
-
-def test_every_key_has_its_line() -> None:
-    tomli.loads(DOCUMENT)
-    assert key_lines(DOCUMENT) == {
-        ("job",): 2,
-        ("job", "dump_folder"): 3,
-        ("job", "description"): 4,
-        ("optimizer",): 7,
-        ("optimizer", "lr"): 8,
-        ("optimizer", "args"): 9,
-        ("optimizer", "inline"): 13,
-        ("optimizer", "param_groups"): 15,
-        ("optimizer", "param_groups", "pattern"): 16,
-        ("optimizer", "param_groups", "optimizer_kwargs"): 19,
-        ("rl",): 21,
-        ("rl", "mode"): 22,
-        ("rl", "a", "b"): 23,
-    }
-
-
-_NAME = st.text("abcdefgh_", min_size=1, max_size=4)
-_VALUE = st.one_of(
-    st.integers(-5, 5).map(str),
-    st.text("ab[]{}=#, ", max_size=6).map(lambda t: f'"{t}"'),
-    st.text("ab[]=#\n", max_size=6).map(lambda t: f'"""\n{t}"""'),
-    st.lists(st.sampled_from(['"[x]"', "'= # '", "1"]), max_size=3).map(
-        lambda v: "[ # c ]\n" + ",\n".join(v) + "\n]"
-    ),
-)
-
-
-@given(st.dictionaries(_NAME, st.dictionaries(_NAME, _VALUE, max_size=4), max_size=4))
-def test_lines_point_at_their_keys(document: dict[str, dict[str, str]]) -> None:
-    text = "".join(
-        f"[{table}]\n" + "".join(f"{key} = {value}\n" for key, value in keys.items())
-        for table, keys in document.items()
-    )
-    tomli.loads(text)
-    lines, source = key_lines(text), text.splitlines()
-    assert set(lines) == {(t,) for t in document} | {(t, k) for t in document for k in document[t]}
-    for path, line in lines.items():
-        head = f"[{path[0]}]" if len(path) == 1 else f"{path[1]} ="
-        assert source[line - 1].startswith(head)
 
 
 @pytest.mark.parametrize(
@@ -100,6 +29,7 @@ def test_lines_point_at_their_keys(document: dict[str, dict[str, str]]) -> None:
         (b"[a]\n[b]\n[a]\n", 3),
         (b'[a]\nx = "abc', 2),
         (b"[a]\nx = \xff\n", 2),
+        (b"\xef\xbb\xbf[a]\n\xff", 2),
     ],
 )
 def test_syntax_errors_name_file_and_line(content: bytes, line: int) -> None:
@@ -110,6 +40,10 @@ def test_syntax_errors_name_file_and_line(content: bytes, line: int) -> None:
 
 def test_a_byte_order_mark_is_no_error() -> None:
     assert parse_toml("job.toml", b"\xef\xbb\xbf[job]\n").data == {"job": {}}
+
+
+def test_an_inline_table_may_span_lines() -> None:
+    assert parse_toml("job.toml", b"a = {\n  b = 1,\n}").data == {"a": {"b": 1}}
 
 
 def test_a_bare_name_is_looked_up_here_first_then_among_the_shipped_files(
@@ -160,7 +94,7 @@ def test_no_document_breaks_the_reader(data: object) -> None:
     """Whatever a file holds, its values are of the right types or it is a ConfigError."""
     document = data if isinstance(data, dict) else {"rl": data}
     try:
-        values = file_values(TomlFile("job.toml", document, {}))
+        values = file_values(TomlFile("job.toml", document))
     except ConfigError as e:
         assert e.problems and all(p.startswith("job.toml: ") for p in e.problems)
         return

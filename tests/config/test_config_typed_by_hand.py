@@ -36,10 +36,14 @@ def test_a_syntax_error_names_its_cause(line, hint):
         parse_toml("job.toml", f"[job]\n{line}\n".encode())
 
 
-@pytest.mark.parametrize("content", [b"[job]\ra = 1\r", "[job]\r\na = 1".encode("utf-16")])
-def test_other_line_ends_and_utf16_are_read(content):
-    file = parse_toml("job.toml", content)
-    assert file.data == {"job": {"a": 1}} and file.place("job", "a") == "job.toml:2"
+@pytest.mark.parametrize("content", [b"[job]\ra = 1\r", b"[job]\r\na = 1"])
+def test_other_line_ends_are_read(content):
+    assert parse_toml("job.toml", content).data == {"job": {"a": 1}}
+
+
+def test_another_encoding_is_refused_with_the_remedy():
+    with pytest.raises(ConfigError, match="job.toml:1: not UTF-8 text; save the file as UTF-8"):
+        parse_toml("job.toml", "[job]".encode("utf-16"))
 
 
 @pytest.mark.parametrize(("text", "empty"), [("", 1), ("[rl]\n# a", 1), ("[rl]\nseed = 1", 0)])
@@ -67,4 +71,4 @@ def test_values_are_listed_in_an_ascii_locale(tmp_path, terminal):
 )
 def test_rules_of_the_data_section(tmp_path, line, message):
     (problem,) = check_inputs(resolved(tmp_path, f'[data]\npath = "a.csv"\n{line}')).problems
-    assert message in problem and "job.toml:3" in problem
+    assert message in problem and "job.toml)" in problem

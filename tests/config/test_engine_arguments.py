@@ -40,7 +40,7 @@ def problems(tmp_path, words, tables=""):
 def test_quantization_and_draft_models_are_refused_by_name(tmp_path, text, why):
     [problem] = problems(tmp_path, text.split())
     assert problem.startswith("rollout.engine_args contains --") and why in problem
-    assert "job.toml:" in problem
+    assert "job.toml" in problem
 
 
 @pytest.mark.parametrize(

@@ -149,7 +149,7 @@ def test_values_that_would_be_lost_are_refused(with_flags, tmp_path):
         with_flags(f"{TOOLS} --environment.tools game.py:walk")
     with pytest.raises(ConfigError, match=r"""as JSON: --environment.options '{"size": """):
         with_flags(f"{GAME} --environment.options.size 4")
-    with pytest.raises(ConfigError, match=r"job.toml:2: environment.options: .* a date"):
+    with pytest.raises(ConfigError, match=r"job.toml: environment.options: .* a date"):
         job(tmp_path, "[environment]\noptions = {today = 2024-01-31}")
 
 

@@ -60,10 +60,15 @@ def test_it_replaces_all_templates_and_ends_a_turn(keys, has_templates):
     assert Codec.of(folder).end_ids[0] == theirs.convert_tokens_to_ids("<fill>")
 
 
-@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
-def test_a_file_from_windows_reads_the_same(encoding):
-    Path("job/own.jinja").write_text(OWN, encoding, newline="\r\n")
+def test_a_file_from_windows_reads_the_same():
+    Path("job/own.jinja").write_text(OWN, "utf-8-sig", newline="\r\n")
     assert (prepared() / "chat_template.jinja").read_bytes() == OWN.encode()
+
+
+def test_a_file_in_another_encoding_is_refused():
+    Path("job/own.jinja").write_text(OWN, "utf-16")
+    with pytest.raises(ConfigError, match="own.jinja:1: not UTF-8 text; save the file as UTF-8"):
+        prepared()
 
 
 def test_preview_gives_a_base_model_tools(capsys):

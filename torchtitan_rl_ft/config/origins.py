@@ -50,7 +50,7 @@ class Origin(str):
 
     source: Source
     detail: str
-    """`FILE:LINE`, `MODULE:FUNCTION`, or the reason for a derived value."""
+    """`FILE`, `MODULE:FUNCTION`, or the reason for a derived value."""
 
     lowered_from: int | None
     """The value that `source` gave, if it was lowered so that the batch can be split."""

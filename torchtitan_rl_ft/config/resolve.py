@@ -35,7 +35,6 @@ from torchtitan_rl_ft.config.loading.toml_file import SHIPPED, TomlFile, read_to
 from torchtitan_rl_ft.config.markers import Automatic, Case, Computed, GpuDefault
 from torchtitan_rl_ft.config.origins import DEFAULT, Origin, Source
 from torchtitan_rl_ft.config.registry import BASE, OWN_MODULE, registry_values
-from torchtitan_rl_ft.config.schema.aliases import spelled
 from torchtitan_rl_ft.config.schema.keys import Section, load_schema
 from torchtitan_rl_ft.config.schema.titan_markers import ROW_MULTIPLE
 from torchtitan_rl_ft.config.schema.value_types import WrongValue
@@ -313,7 +312,7 @@ def names_recipe(config_file: str) -> bool:
 def _named_values(overrides: Sequence[Override], registry: Callable[[str, str], Values]) -> _Draft:
     given = {o.path: o.value for o in overrides}
     name = given.get("job.config_file", "")
-    file = read_toml(name) if name else TomlFile("", {}, {})
+    file = read_toml(name) if name else TomlFile("", {})
     from_file = file_values(file)
     anchor_paths(from_file, folder_of(name))
     draft = _Draft({name: {} for name in load_schema().sections}, {})
@@ -326,8 +325,7 @@ def _named_values(overrides: Sequence[Override], registry: Callable[[str, str], 
             draft.put(f"{section}.{key}", value, Origin(Source.REGISTRY, f"{module}:{function}"))
     for section, keys in from_file.items():
         for key, value in keys.items():
-            written = spelled(section, key, file.data[section])
-            draft.put(f"{section}.{key}", value, Origin(Source.FILE, file.place(section, written)))
+            draft.put(f"{section}.{key}", value, Origin(Source.FILE, file.name))
     draft.put_overrides(overrides)
     return draft
 

@@ -25,8 +25,7 @@ def file_values(file: TomlFile) -> Values:
         values[section] = found
         problems += wrong
     if "config_file" in values.get("job", {}):
-        place = file.place("job", "config_file")
-        problems.append(f"{place}: job.config_file is for the command line; remove it here")
+        problems.append(f"{file.name}: job.config_file is for the command line; remove it here")
     if problems:
         raise ConfigError(problems)
     return values
@@ -36,7 +35,7 @@ def _section_values(
     schema: Schema, file: TomlFile, section: str, table: Any
 ) -> tuple[dict[str, Any], list[str]]:
     """The values of one section and its problems."""
-    place = file.place(section)
+    place = file.name
     if message := retired(section):
         return {}, [f"{place}: {message}"]
     if not isinstance(table, dict):
@@ -49,7 +48,7 @@ def _section_values(
     problems: list[str] = []
     names: dict[str, list[str]] = {}
     for key, value in table.items():
-        path, place = f"{section}.{key}", file.place(section, key)
+        path = f"{section}.{key}"
         if message := retired(path):
             problems.append(f"{place}: {message}")
             continue

@@ -12,16 +12,6 @@ def canonical(path: str) -> str:
     return load_schema().aliases.get(path, path)
 
 
-def spelled(section: str, key: str, table: Collection[str]) -> str:
-    """How the key `section.key` is written in a file's table."""
-    names = [
-        a.partition(".")[2]
-        for a, path in load_schema().aliases.items()
-        if path == f"{section}.{key}"
-    ]
-    return next((name for name in names if name in table), key)
-
-
 def given_twice(path: str, names: Collection[str]) -> str | None:
     """The error if `names` holds two different names for the key `path`, else None."""
     different = sorted(set(names))
