@@ -32,7 +32,7 @@ from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.sections.data import DataSection
 from torchtitan_rl_ft.data.prompt_source import DatasetSource
 from torchtitan_rl_ft.models.tiny import tiny_tokenizer
-from torchtitan_rl_ft.rollout.protocols import PluginContext
+from torchtitan_rl_ft.plugins.protocols import PluginContext
 
 FORMATS = ("jsonl", "json", "csv", "parquet")
 IMAGES = 2_000

@@ -17,7 +17,6 @@ KEYS = "docs/reference/keys.md"
 GENERATED: dict[str, Callable[[], str]] = {
     "docs/reference/commands.md": commands.render,
     "docs/reference/python-api.md": python_api.render_api,
-    "docs/reference/compatibility.md": python_api.render_compatibility,
     KEYS: lambda: with_tables((ROOT / KEYS).read_text(encoding="utf-8")),
 }
 

@@ -1,26 +1,20 @@
-"""Generates python-api.md and compatibility.md from their templates and the docstrings.
+"""Generates python-api.md from its template and the docstrings.
 
-In python_api.template, a line `@names A B` becomes the full entries of top-level names. In
-compatibility.template, `@modules a b` lists those names of submodule_names.txt that are in these
-subpackages.
+In python_api.template, a line `@names A B` becomes the full entries of top-level names.
 """
 
 from __future__ import annotations
 
 import ast
-import copy
 import re
 import textwrap
 from collections.abc import Iterator
 from pathlib import Path
 
 import torchtitan_rl_ft
-from manual.source_names import PACKAGE, ROOT, Definition, Function, file_of, find
+from manual.source_names import PACKAGE, Definition, Function, find
 
 API_TEMPLATE = Path(__file__).with_suffix(".template")
-COMPATIBILITY_TEMPLATE = API_TEMPLATE.with_stem("compatibility")
-SUBMODULE_NAMES = API_TEMPLATE.with_name("submodule_names.txt")
-WIDTH = 110
 CODE_WIDTH = 88
 
 _LISTS = {"Args": "Arguments", "Attributes": "Attributes", "Raises": "Raises"}
@@ -42,25 +36,6 @@ def render_api() -> str:
         lines.append("\n\n".join(blocks))
     if names:
         raise LookupError(f"add {', '.join(sorted(names))} to {API_TEMPLATE}")
-    return "\n".join(lines) + "\n"
-
-
-def render_compatibility() -> str:
-    """Return the page that lists the names which releases have documented in submodules.
-
-    Raises:
-        LookupError: The template leaves out a module that has such a name.
-    """
-    modules, lines = _submodule_names(), []
-    for line in COMPATIBILITY_TEMPLATE.read_text(encoding="utf-8").splitlines():
-        blocks = [line]
-        match line.split():
-            case ["@modules", *listed]:
-                found = [m for p in listed for m in modules if f"{m}.".startswith(f"{p}.")]
-                blocks = [_module(module, modules.pop(module)) for module in found]
-        lines.append("\n\n".join(blocks))
-    if modules:
-        raise LookupError(f"add {', '.join(modules)} to {COMPATIBILITY_TEMPLATE}")
     return "\n".join(lines) + "\n"
 
 
@@ -123,49 +98,3 @@ def _markdown(docstring: str) -> Iterator[str]:
             text = re.sub(r"^(\w+):", r"* `\1`:", text, flags=re.MULTILINE)
             text = text.replace("\n    ", "\n  ")
         yield text
-
-
-def _submodule_names() -> dict[str, dict[str, list[str]]]:
-    """module -> name -> members. An empty member stands for a call of the name itself."""
-    found: dict[str, dict[str, list[str]]] = {}
-    for line in SUBMODULE_NAMES.read_text(encoding="utf-8").split():
-        module, _, path = line.partition(":")
-        name, _, member = path.partition(".")
-        found.setdefault(module, {}).setdefault(name, []).append(member)
-    return found
-
-
-def _module(module: str, names: dict[str, list[str]]) -> str:
-    module = f"{PACKAGE}.{module}"
-    lines = [f"[`{module}`](../../{file_of(module).relative_to(ROOT)})", ""]
-    for name, members in names.items():
-        found = find(module, name)
-        if name in torchtitan_rl_ft.__all__ and found == find(PACKAGE, name):
-            lines.append(f"* [`{name}`](python-api.md#{name.lower()})")
-        else:
-            lines.append(_item(found, "", constructor="" in members))
-            lines += [_item(found.member(member), "  ") for member in members if member]
-    return "\n".join(lines)
-
-
-def _item(found: Definition, indent: str, constructor: bool = False) -> str:
-    """A name with its parameters, and the first paragraph of its docstring."""
-    text, node = found.name, (found.members.get("__init__", found) if constructor else found).node
-    if isinstance(node, Function) and "property" not in map(ast.unparse, node.decorator_list):
-        arguments = copy.deepcopy(node.args)
-        arguments.args = [a for a in arguments.args if a.arg not in ("self", "cls")]
-        for argument in ast.walk(arguments):
-            if isinstance(argument, ast.arg):
-                argument.annotation = None
-        text = (
-            f"{'async ' * isinstance(node, ast.AsyncFunctionDef)}{text}({ast.unparse(arguments)})"
-        )
-    purpose = " ".join(found.docstring.partition("\n\n")[0].split())
-    return textwrap.fill(
-        f"`{text}`: {purpose}".removesuffix(": "),
-        WIDTH,
-        initial_indent=f"{indent}* ",
-        subsequent_indent=f"{indent}  ",
-        break_long_words=False,
-        break_on_hyphens=False,
-    )

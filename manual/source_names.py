@@ -27,12 +27,6 @@ class Definition:
         body = self.node.body if isinstance(self.node, ast.ClassDef) else []
         return {member.name: member for member in _definitions(body, self.module)}
 
-    def member(self, name: str) -> Definition:
-        """A member of this class or of its first base. Raises LookupError."""
-        if name not in self.members and isinstance(self.node, ast.ClassDef) and self.node.bases:
-            return find(self.module, ast.unparse(self.node.bases[0])).member(name)
-        return self.members[name]
-
 
 def file_of(module: str) -> Path:
     path = ROOT.joinpath(*module.split("."))

@@ -23,11 +23,6 @@ class Version(msgspec.Struct, frozen=True, order=True):
         """Whether these are the initial weights."""
         return self.step == 0
 
-    @property
-    def token(self) -> str:
-        """The released name of `history_id`."""
-        return self.history_id
-
     def to_json(self) -> dict[str, Any]:
         return msgspec.to_builtins(self)
 

@@ -152,7 +152,7 @@ async def weight_server(request: web.BaseRequest) -> web.Response:
                 answer = msgspec.structs.replace(copy, chunks=ChunkSet(), nbytes=0, complete=False)
         case path if path == messages.MANIFEST_ROUTE.format(digest=digest):
             _manifests[digest] = _manifests.get(digest) or decode_manifest(body, path)
-    return web.Response(body=messages.encode_answer(answer, packed=True))
+    return web.Response(body=messages.encode_answer(answer))
 
 
 class _Upload(msgspec.Struct):

@@ -8,7 +8,6 @@ import signal
 import sys
 from pathlib import Path
 
-import msgspec
 import pytest
 from images import Policy
 from policies import write_policy
@@ -20,8 +19,6 @@ from torchtitan_rl_ft.models.tiny import TinySpec, make_tiny_model
 from torchtitan_rl_ft.planning.cluster_plan import ClusterPlan
 from torchtitan_rl_ft.rpc.client import RoleClient
 from torchtitan_rl_ft.run_folder import SECRET_ENV, RunFolder
-from torchtitan_rl_ft.weights.messages import Location
-from torchtitan_rl_ft.weights.version_reader import open_version
 
 pytest.importorskip("nixl_cu13", reason="weights over UCX need the extra ucx")
 
@@ -118,11 +115,6 @@ def test_a_version_enters_each_engine_node_once_and_never_the_run_folder(run: Ru
         assert ("node1", size) in run.fetches(step)
     assert sum(f.stat().st_size for f in run.folder.path.rglob("*") if f.is_file()) < size / 10
     assert not run.memory("head")
-
-    policy = run.policy(3)  # as an export reads it
-    answer = run.role.client.get("/v1/weights", deadline_s=10, **policy.manifest.version.to_json())
-    with open_version(msgspec.convert(answer, Location), TOKEN) as (manifest, tensors):
-        assert manifest.image.header + b"".join(tensors) == policy.data
 
     run.role.process.kill()
     run.role.process.wait()

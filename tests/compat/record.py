@@ -165,7 +165,7 @@ def record_cluster(workspace):
 
 
 def record_cluster_plan(release):
-    from torchtitan_rl_ft.config.derived.cluster_plan import ClusterPlan
+    from torchtitan_rl_ft.planning.cluster_plan import ClusterPlan
     from torchtitan_rl_ft.run_folder import RunFolder
 
     ClusterPlan(

@@ -11,13 +11,13 @@ import pytest
 from safetensors.numpy import load_file
 
 from torchtitan_rl_ft import cli
-from torchtitan_rl_ft.config.derived.cluster_plan import ClusterPlan
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.schema.retired import DELETED
+from torchtitan_rl_ft.events.ettr import measure
+from torchtitan_rl_ft.events.log import read_events
 from torchtitan_rl_ft.journal.audit import audit
 from torchtitan_rl_ft.liveness.error_record import ErrorRecord
-from torchtitan_rl_ft.observability.ettr import measure
-from torchtitan_rl_ft.observability.events import read_events
+from torchtitan_rl_ft.planning.cluster_plan import ClusterPlan
 from torchtitan_rl_ft.plugins import history
 from torchtitan_rl_ft.rewards.scores import Score
 from torchtitan_rl_ft.rollout.dumps import load_dump

@@ -7,7 +7,7 @@ import pytest
 from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.data.prompt_source import DatasetSource
 from torchtitan_rl_ft.models.tiny import make_tiny_model, tiny_tokenizer
-from torchtitan_rl_ft.rollout.protocols import PluginContext
+from torchtitan_rl_ft.plugins.protocols import PluginContext
 
 # What two releases stored after 8 prompts. 0e9b90f had skipped the rows with a URL.
 POSITION = {"seed": 0, "epoch": 0, "position": 8, "columns": ["prompt", "answer"], "commit": ""}

@@ -12,9 +12,9 @@ from torchtitan_rl_ft.events.log import EventList
 from torchtitan_rl_ft.job.resuming import Resume
 from torchtitan_rl_ft.journal.store import Journal, NewGroup
 from torchtitan_rl_ft.models.tiny import make_tiny_model, tiny_tokenizer
+from torchtitan_rl_ft.plugins.protocols import PluginContext, Response
 from torchtitan_rl_ft.rewards.weighted import open_rewards
 from torchtitan_rl_ft.rollout.plugins import open_source
-from torchtitan_rl_ft.rollout.protocols import PluginContext, Response
 
 from .releases import FIFTH, FOURTH, RELEASES, THIRD
 

@@ -88,13 +88,3 @@ def test_every_problem_is_reported_at_once() -> None:
     with pytest.raises(ConfigError) as e:
         split_overrides(load_schema(), ["--rl.mod", "sync", "--rl.kl_coef", "x"])
     assert len(e.value.problems) == 2
-
-
-@pytest.mark.parametrize("second", ["--recovery.adlr_autoresume", "--recovery.no-adlr-autoresume"])
-def test_two_names_of_one_key_are_refused(second: str) -> None:
-    with pytest.raises(ConfigError) as e:
-        parse("--recovery.autoresume", second)
-    assert "recovery.adlr_autoresume" in str(e.value) and "twice" in str(e.value)
-    assert parse("--recovery.autoresume", "--recovery.no-autoresume") == {
-        "recovery.adlr_autoresume": False
-    }

@@ -317,10 +317,10 @@ def test_a_run_folder_without_a_resolved_file(tmp_path: Path) -> None:
             Resolved.read(folder)
 
 
-def test_a_second_name_of_a_key_counts_as_the_first_and_is_found_in_its_line(tmp_path) -> None:
+def test_a_key_is_found_in_its_line(tmp_path) -> None:
     file = tmp_path / "job.toml"
     file.write_text(
-        '[recovery]\nautoresume = true\nautoresume_interval = 5\nexit_interval = "none"'
+        '[recovery]\nadlr_autoresume = true\nadlr_autoresume_interval = 5\nexit_interval = "none"'
     )
     resolved = resolve([f"--job.config_file={file}"])
     assert resolved.sections.recovery.adlr_autoresume
@@ -331,8 +331,9 @@ def test_a_second_name_of_a_key_counts_as_the_first_and_is_found_in_its_line(tmp
     assert not resolved.sections.recovery.adlr_autoresume
 
 
-def test_a_key_given_by_both_its_names_is_refused(tmp_path) -> None:
+@pytest.mark.parametrize("key", ["autoresume", "autoresume_interval"])
+def test_a_deleted_key_names_its_successor(tmp_path, key) -> None:
     file = tmp_path / "job.toml"
-    file.write_text("[recovery]\nautoresume = true\nadlr_autoresume = false")
-    with pytest.raises(ConfigError, match="given twice, as recovery.adlr_autoresume and"):
+    file.write_text(f"[recovery]\n{key} = 1")
+    with pytest.raises(ConfigError, match=f"no longer exists: write recovery.adlr_{key}$"):
         resolve([f"--job.config_file={file}"])

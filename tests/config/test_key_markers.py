@@ -38,7 +38,6 @@ class NextRL(RLSection):
         m.READ_ONCE_BY_SERVING,
         m.SHAPES_SAMPLES,
         m.SHAPES_SCORES,
-        m.Alias("clues"),
         m.Default(4, m.Case.DATA),
         m.GpuDefault(8, "GPUs have room"),
         m.Automatic(2, m.when("rl.loss", "tis")),
@@ -86,12 +85,12 @@ def made(*argv):
     return job(Path(), GOOD, *argv)
 
 
-def test_defaults_and_the_alias():
+def test_defaults():
     on_gpus = made("--cluster.launcher=ray", "--model.hf_assets_path=.").on_nodes(with_gpus=True)
     for resolved, expected in (
         (made(), "0 (default)"),
         (made("--data.path=a.csv"), "4 (default with data.path)"),
-        (made("--data.path=a.csv", "--rl.clues=1"), "1 (command line)"),
+        (made("--data.path=a.csv", "--rl.hints=1"), "1 (command line)"),
         (made("--rl.loss=tis"), '2 (automatic: rl.loss = "tis")'),
         (on_gpus, "8 (chosen at the start: GPUs have room)"),
     ):
@@ -167,7 +166,7 @@ def test_help_and_the_reference_show_the_properties(capsys, judge):
     assert f"Hints per prompt.\n    {m.MUTABLE.note}\n" in said
     assert "Default with data.path: twice rl.hints." in said
     assert f"Every key of [judge]:\n    {m.MUTABLE.note}\n" in said
-    assert 'Hints per prompt. Alias: clues. No effect with `rl.loss_norm` = "sample".' in page
+    assert 'Hints per prompt. No effect with `rl.loss_norm` = "sample".' in page
     assert "| `rl.hints` | data.path | `4` |" in page
     assert "| A resume refuses a change. | `[rl]` `hint_file` |" in page
 
@@ -177,7 +176,6 @@ def test_help_and_the_reference_show_the_properties(capsys, judge):
     [
         (m.Needs("rl.sead"), "did you mean 'rl.seed'"),
         (m.Unused(m.when("rl.sead", 0)), "did you mean 'rl.seed'"),
-        (m.Alias("seed"), "is the name of a key"),
         (m.Default("many", m.Case.DATA), "expected"),
     ],
 )

@@ -15,7 +15,7 @@ from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.data import store
 from torchtitan_rl_ft.data.locate import is_hub_name
 from torchtitan_rl_ft.models.tiny import BOS, tiny_tokenizer
-from torchtitan_rl_ft.rollout.protocols import PluginContext
+from torchtitan_rl_ft.plugins.protocols import PluginContext
 from torchtitan_rl_ft.upgrade.math_problems import MathProblems
 
 

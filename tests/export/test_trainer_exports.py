@@ -55,7 +55,6 @@ class Scene:
 
     def ask(self, uuid, held=POLICY.version):
         self.members.holds(Member(0, uuid, 1, 1.0, "host"), held)
-        self.duty.introduce(uuid, writes=True)
         return self.duty.offer(uuid, held)
 
     async def order_for(self, uuid):

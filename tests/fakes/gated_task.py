@@ -6,7 +6,7 @@ import os
 import random
 import urllib.request
 
-from torchtitan_rl_ft.rollout.protocols import Prompt
+from torchtitan_rl_ft.plugins.protocols import Prompt
 
 
 class Numbers:

@@ -6,7 +6,7 @@ import asyncio
 import os
 from pathlib import Path
 
-from torchtitan_rl_ft.rollout.protocols import Prompt, Response
+from torchtitan_rl_ft.plugins.protocols import Prompt, Response
 from torchtitan_rl_ft.rollout.tasks import sorting
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from torchtitan_rl_ft.rollout.protocols import Prompt, Response
+from torchtitan_rl_ft.plugins.protocols import Prompt, Response
 from torchtitan_rl_ft.rollout.tasks import sorting
 
 

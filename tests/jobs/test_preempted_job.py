@@ -12,7 +12,7 @@ from torchtitan_rl_ft.engines.records import EngineRecords
 from torchtitan_rl_ft.events.log import Kind
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host import process
-from torchtitan_rl_ft.rollout.protocols import PluginContext
+from torchtitan_rl_ft.plugins.protocols import PluginContext
 from torchtitan_rl_ft.rollout.tasks.sorting import SortDigits
 from torchtitan_rl_ft.run_folder import ProcessId
 
@@ -23,7 +23,8 @@ COMMAND = (
     *("--training.steps", str(STEPS), "--rollout.engines", "1"),
     *("--fault_tolerance.replica_groups", "1", "--checkpoint.interval", "100"),
     *("--recovery.exit_signal_handler", "--recovery.auto_continue_train"),
-    *("--recovery.autoresume", "--recovery.autoresume_interval", "2", "--rl.eval_prompts", "0"),
+    *("--recovery.adlr_autoresume", "--recovery.adlr_autoresume_interval", "2"),
+    *("--rl.eval_prompts", "0"),
 )
 """The very same for each start: nobody decides anything in between."""
 

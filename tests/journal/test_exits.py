@@ -98,7 +98,7 @@ class Run:
 
     def next(self, who, state=None):
         state = state or self.tip()
-        return self.ledger.next_now(state.step, who.uuid, state.token)
+        return self.ledger.next_now(state.step, who.uuid, state.history_id)
 
     def waits(self, who):
         return isinstance(self.next(who), Offer | None)

@@ -96,9 +96,9 @@ def test_a_marker_counts_although_its_notice_was_lost(tmp_path: Path) -> None:
             done = record(journal)
             ledger.committed(member("a"), done, {})
             states.append(Version(done.step, done.token))
-        told = save(tmp_path, 2, states[2].token)
+        told = save(tmp_path, 2, states[2].history_id)
         ledger.duty_done(member("a"), SAVE, states[2], {"path": told.path})
-        save(tmp_path, 3, states[3].token)  # killed before it was told
+        save(tmp_path, 3, states[3].history_id)  # killed before it was told
         save(tmp_path, 1, "of a superseded history")
         (tmp_path / "checkpoint" / "latest").write_text("4")  # a tracker file means nothing
         torn = tmp_path / "checkpoint" / "step-4-0000"

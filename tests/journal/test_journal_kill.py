@@ -52,7 +52,7 @@ WRITER = textwrap.dedent(
             journal.commit(record(journal), reporter="w", metrics={"loss": 1.0})
             say("committed", journal.tip.step)
         if journal.tip.step % 4 == 0 and journal.tip.step:
-            journal.add_checkpoint(CheckpointRef(journal.tip.step, journal.tip.token, "p"))
+            journal.add_checkpoint(CheckpointRef(journal.tip.step, journal.tip.history_id, "p"))
             journal.free_through(journal.tip.step)
             say("freed", journal.tip.step)
     """

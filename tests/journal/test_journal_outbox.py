@@ -17,7 +17,7 @@ WRITES = {
     "drop_batch": lambda j: j.drop_batch(2, "not finite"),
     "commit": lambda j: j.commit(record(j), reporter="a", metrics=None),
     "rewind": lambda j: j.rewind(0, reason="all groups lost", member="a"),
-    "checkpoint": lambda j: j.add_checkpoint(CheckpointRef(1, j.tip.token, "step-1")),
+    "checkpoint": lambda j: j.add_checkpoint(CheckpointRef(1, j.tip.history_id, "step-1")),
     "publish": lambda j: j.add_published(1, j.tip),
 }
 

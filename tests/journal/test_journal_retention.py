@@ -57,7 +57,7 @@ class Run:
             self.states.append(Version(done.step, done.token))
 
     def folder(self, state: Version) -> Path:
-        return self.path / "checkpoint" / folder_name(state.step, state.token)
+        return self.path / "checkpoint" / folder_name(state.step, state.history_id)
 
     def write(self, state: Version, whole: bool = True) -> Path:
         path = self.folder(state)
@@ -65,7 +65,7 @@ class Run:
         (path / "shard").write_bytes(b"x" * 100)
         if whole:
             files = mark_files(path, file_names(path))
-            write_marker(path, Marker(state.step, state.token, "m", files=files))
+            write_marker(path, Marker(state.step, state.history_id, "m", files=files))
         return path
 
     def save(self, step: int) -> list[str]:

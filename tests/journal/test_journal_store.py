@@ -119,13 +119,13 @@ def test_all_is_there_after_reopening(tmp_path: Path) -> None:
         ids = issue(journal, 2)
         journal.accept(ids[0], {"tokens": np.zeros(2, np.int32)}, cursor={"at": 6})
         before = (journal.plan, journal.tip, journal.counts(), journal.batch_bytes(2))
-        journal.add_checkpoint(CheckpointRef(1, journal.tip.token, "step-1"))
+        journal.add_checkpoint(CheckpointRef(1, journal.tip.history_id, "step-1"))
         journal.add_published(3, journal.tip)
         owner = journal.owner
     with reopen(tmp_path) as journal:
         assert (journal.plan, journal.tip, journal.counts(), journal.batch_bytes(2)) == before
         assert journal.cursor() == {"at": 6} and journal.published() == (3, journal.tip)
-        assert list(journal.checkpoints) == [CheckpointRef(1, journal.tip.token, "step-1")]
+        assert list(journal.checkpoints) == [CheckpointRef(1, journal.tip.history_id, "step-1")]
         assert journal.owner == owner + 1
         assert journal.audit().ok
 

@@ -44,7 +44,7 @@ def test_a_cold_start_takes_nothing_of_a_stale_journal(tmp_path: Path) -> None:
     file = tmp_path / "journal.sqlite"
     before = (file.read_bytes(), file.stat().st_mtime_ns)
     with Journal.open(tmp_path, events=EventList(), durable=False) as journal:
-        assert (journal.tip.step, journal.tip.token, journal.cursor()) == (0, GENESIS, None)
+        assert (journal.tip.step, journal.tip.history_id, journal.cursor()) == (0, GENESIS, None)
         seal(journal)
     assert (file.read_bytes(), file.stat().st_mtime_ns) == before
 

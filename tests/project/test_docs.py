@@ -90,7 +90,7 @@ def without_verl(text):
 def unknown_keys(text):
     """The `section.key` and --section.key that no job accepts. A name may contain `*`."""
     schema = load_schema()
-    known = {*(key.path for key in schema.all_keys()), *schema.aliases}
+    known = {key.path for key in schema.all_keys()}
     known |= {inner.path for k in schema.all_keys() if k.table for inner in k.table.keys.values()}
     names = re.findall(rf"`\[*((?:{'|'.join(schema.sections)})\.[\w.*]+)[`\] =]", text)
     names = [name for name in names if not name.endswith(FILE_ENDINGS)]

@@ -9,6 +9,7 @@ import pytest
 
 from manual import commands, python_api
 from manual.pages import GENERATED, INDEX, KEYS, ROOT, contents, site_pages
+from manual.source_names import PACKAGE, find
 from torchtitan_rl_ft import cli
 from torchtitan_rl_ft.commands.arguments import EPILOG
 from torchtitan_rl_ft.exit_codes import ExitCode
@@ -36,19 +37,20 @@ def test_the_help_and_the_manual_have_every_exit_code():
     assert [int(line.split()[0]) for line in EPILOG.splitlines()[1:]] == list(ExitCode)
 
 
-@pytest.mark.parametrize(
-    ("template", "left_out", "render"),
-    [
-        ("API_TEMPLATE", "evaluate", python_api.render_api),
-        ("COMPATIBILITY_TEMPLATE", "rpc", python_api.render_compatibility),
-    ],
-)
-def test_a_page_may_not_leave_out_a_public_name(template, left_out, render, tmp_path, monkeypatch):
-    text = getattr(python_api, template).read_text()
-    (tmp_path / "template").write_text(text.replace(f" {left_out}\n", "\n"))
-    monkeypatch.setattr(python_api, template, tmp_path / "template")
-    with pytest.raises(LookupError, match=f"add {left_out}"):
-        render()
+def test_the_api_page_may_not_leave_out_a_public_name(tmp_path, monkeypatch):
+    text = python_api.API_TEMPLATE.read_text()
+    (tmp_path / "template").write_text(text.replace(" evaluate\n", "\n"))
+    monkeypatch.setattr(python_api, "API_TEMPLATE", tmp_path / "template")
+    with pytest.raises(LookupError, match="add evaluate"):
+        python_api.render_api()
+
+
+def test_the_public_names_in_submodules_exist():
+    rows = re.findall(r"^\| `([\w.]+)` \| (`.+?) \|", python_api.API_TEMPLATE.read_text(), re.M)
+    public = [(module, name) for module, names in rows for name in re.findall(r"`(\w+)`", names)]
+    assert ("events.log", "read_events") in public
+    for module, name in public:
+        assert find(f"{PACKAGE}.{module}", name).module == f"{PACKAGE}.{module}"
 
 
 def test_the_index_lists_every_page_once():

@@ -2,9 +2,9 @@
 
 import pytest
 
+from torchtitan_rl_ft.plugins.protocols import Prompt, Response
 from torchtitan_rl_ft.rewards.answers import exact_match
 from torchtitan_rl_ft.rewards.math import math
-from torchtitan_rl_ft.rollout.protocols import Prompt, Response
 
 
 @pytest.mark.parametrize(

@@ -16,9 +16,9 @@ from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.host.process import wait_exit
 from torchtitan_rl_ft.models.tiny import make_tiny_model
+from torchtitan_rl_ft.plugins.protocols import Prompt, Response
 from torchtitan_rl_ft.rewards.scores import Score, reward_log, reward_metrics
 from torchtitan_rl_ft.rewards.weighted import open_rewards
-from torchtitan_rl_ft.rollout.protocols import Prompt, Response
 from torchtitan_rl_ft.run_folder import ProcessId
 
 COLUMNS = {"data_source": "sums", "extra_info": {"bonus": 3}, "metadata": {"k": 4}, "level": 5}

@@ -24,9 +24,9 @@ def report(rows):
 
 async def test_steps_are_weighted_by_time_and_count_once(tmp_path):
     host = Host(tmp_path, ScriptedServing(), steps=4)
-    released, restarted = GenerationFailed("status 404"), Usage(0, 0.0, 0.0, 0, 0)
+    failed, restarted = GenerationFailed("status 500"), Usage(0, 0.0, 0.0, 0, 0)
     async with Running(host):
-        for usage in released, Usage(0, 2.0, 1.0, 3, 900), restarted, Usage(0, 8.0, 1.0, 1, 200):
+        for usage in failed, Usage(0, 2.0, 1.0, 3, 900), restarted, Usage(0, 8.0, 1.0, 1, 200):
             host.serving.usage = usage
             host.publish()
             await host.train(publish=False)

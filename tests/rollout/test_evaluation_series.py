@@ -10,11 +10,11 @@ from scripted_evaluation import evaluate
 from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.export.writer import RECORD_FILE, read_record
 from torchtitan_rl_ft.plugins import loading
+from torchtitan_rl_ft.plugins.protocols import Prompt
 from torchtitan_rl_ft.rollout.evaluation.exporting import PolicyExporter
 from torchtitan_rl_ft.rollout.evaluation.log import EvaluationLog
 from torchtitan_rl_ft.rollout.evaluation.run_exports import RunExports
 from torchtitan_rl_ft.rollout.evaluation.series import close_unlisted_series, series_of
-from torchtitan_rl_ft.rollout.protocols import Prompt
 from torchtitan_rl_ft.rollout.serving_client import ServedPolicy
 from torchtitan_rl_ft.run_folder import RunFolder
 from torchtitan_rl_ft.version import Version

@@ -260,7 +260,7 @@ async def test_a_restarted_role_dumps_what_was_sealed_and_goes_on(tmp_path):
 async def test_a_source_that_fills_no_batch_is_an_error(tmp_path):
     class One:
         def next(self, n):
-            from torchtitan_rl_ft.rollout.protocols import Prompt
+            from torchtitan_rl_ft.plugins.protocols import Prompt
 
             self.given = getattr(self, "given", 0)
             count = min(n, 1 - self.given)
@@ -351,10 +351,10 @@ class Trainers:
                 if head is not None:
                     assert self.journal.sealed_ahead <= 2
                     trained.append(self.journal.batch(head.batch_id))
-                    token = next_token(tip.token, head.digest, 7)
+                    token = next_token(tip.history_id, head.digest, 7)
                     ref = (head.batch_id, head.digest)
                     whole = split(trained[-1], 1)
-                    record = CommitRecord(tip.step + 1, *ref, tip.token, token, 1, 1, whole)
+                    record = CommitRecord(tip.step + 1, *ref, tip.history_id, token, 1, 1, whole)
                     assert self.ledger.committed(MEMBER, record, {}).duties == ()
                     state = Version(tip.step + 1, token)
                     assert self.ledger.next_now(state.step, MEMBER.uuid) != Offer((PUBLISH,))
@@ -371,7 +371,7 @@ async def test_the_trained_batches_are_bitwise_the_dumped_ones(tmp_path):
         host.journal.batch_bytes(host.journal.plan[s].batch_id) for s in (1, 2, 3)
     ]
     assert trainers.ledger.outcome.kind == "done" and trainers.journal.tip.step == 3
-    assert trainers.journal.tip.token != GENESIS
+    assert trainers.journal.tip.history_id != GENESIS
     rows = [json.loads(x) for x in (tmp_path / "again/metrics.jsonl").read_text().splitlines()]
     assert [r["reward/mean"] for r in rows] == [b.meta["reward/mean"] for b in trained]
 

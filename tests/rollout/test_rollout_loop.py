@@ -14,7 +14,7 @@ from torchtitan_rl_ft.events.log import EventList
 from torchtitan_rl_ft.journal.errors import JournalWriteError
 from torchtitan_rl_ft.journal.store import Journal
 from torchtitan_rl_ft.liveness import pulse
-from torchtitan_rl_ft.rollout.protocols import Prompt
+from torchtitan_rl_ft.plugins.protocols import Prompt
 from torchtitan_rl_ft.rollout.serving_client import GenerationFailed, ServingUnavailable
 from torchtitan_rl_ft.rollout.starvation import RolloutStalled, Starvation
 
@@ -390,7 +390,7 @@ async def test_asked_to_exit_it_starts_and_seals_nothing_and_journals_what_comes
         await settle(lambda: len(host.journal.plan) >= 2)
         tip = host.journal.tip
         host.ledger.attach(MEMBER)
-        assert host.ledger.next_now(tip.step, MEMBER.uuid, tip.token).step == tip.step + 1
+        assert host.ledger.next_now(tip.step, MEMBER.uuid, tip.history_id).step == tip.step + 1
         serving.held = asyncio.Event()
         host.journal.drop_batch(host.journal.plan[2].batch_id, "to have some in flight")
         host.context.background.wake()

@@ -14,6 +14,7 @@ from rollout_parts import Host, Running, ScriptedServing, context
 from torchtitan_rl_ft.journal.dump_files import DumpInvalid
 from torchtitan_rl_ft.journal.records import TEACHER_LOGPROBS
 from torchtitan_rl_ft.models.tiny import make_tiny_model
+from torchtitan_rl_ft.plugins.protocols import Prompt
 from torchtitan_rl_ft.rewards.scores import Score
 from torchtitan_rl_ft.rewards.weighted import ENVIRONMENT, open_rewards
 from torchtitan_rl_ft.rollout import settings, teacher
@@ -22,7 +23,6 @@ from torchtitan_rl_ft.rollout.dumps import ModelIdentity, load_dump
 from torchtitan_rl_ft.rollout.episode import GroupDropped
 from torchtitan_rl_ft.rollout.judging import Scorer
 from torchtitan_rl_ft.rollout.outdated_samples import SampledWith
-from torchtitan_rl_ft.rollout.protocols import Prompt
 from torchtitan_rl_ft.rollout.sealing import group_arrays
 from torchtitan_rl_ft.rollout.serving_client import ServingUnavailable
 from torchtitan_rl_ft.rollout.subsampling import subsample

@@ -75,12 +75,12 @@ def record(journal: Journal, nonce: int = 1) -> CommitRecord:
     """The commit of the head batch by a state at the tip."""
     tip, head = journal.tip, journal.head()
     assert head is not None
-    token = next_token(tip.token, head.digest, nonce)
+    token = next_token(tip.history_id, head.digest, nonce)
     return CommitRecord(
         tip.step + 1,
         head.batch_id,
         head.digest,
-        tip.token,
+        tip.history_id,
         token,
         participants=2,
         quorum_id=7,

@@ -5,7 +5,7 @@ segment a filter drops every prompt group until the job fails. In the second, a 
 the rollout role and the serving role are killed, and a trainer is stopped for 1.5 s. The standby
 engine is promoted.
 
-To record `figures.json.xz` again, run this file with a checkout of the release in PYTHONPATH.
+`figures.json.xz` holds what the release's own views derived.
 """
 
 from __future__ import annotations
@@ -13,12 +13,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
-import importlib
 import io
 import json
 import lzma
 import tarfile
-import tempfile
 from collections import Counter
 from pathlib import Path
 from typing import Any
@@ -28,8 +26,10 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from torchtitan_rl_ft import cli
 from torchtitan_rl_ft.config.resolve import Resolved
-from torchtitan_rl_ft.observability.ettr import measure, samples
-from torchtitan_rl_ft.observability.events import EventLog, read_events
+from torchtitan_rl_ft.events.ettr import measure, samples
+from torchtitan_rl_ft.events.log import EventLog, read_events
+from torchtitan_rl_ft.reports.following import follower_of
+from torchtitan_rl_ft.reports.status_page import page_of
 
 TESTS = Path(__file__).parents[1]
 GOLDEN = TESTS / "events" / "golden"
@@ -75,8 +75,7 @@ def write_lines(run: Path, lines: list[dict[str, Any]]) -> None:
     (run / "events.jsonl").write_text(text)
 
 
-def figures(run: Path, views: str = "reports", settle_s: float = 0.0) -> dict[str, Any]:
-    """`views` is the package of the status page. The release's page needs `settle_s` to measure."""
+def figures(run: Path) -> dict[str, Any]:
     events = list(read_events(run / "events.jsonl"))
     segment, whole_run = measure(events), measure(events, whole_run=True)
     trace = _command("report", run, "--json", "--trace", run / "trace.json")
@@ -88,7 +87,7 @@ def figures(run: Path, views: str = "reports", settle_s: float = 0.0) -> dict[st
         "samples": [dataclasses.asdict(s) for s in samples(events, 10.0, 3.0)],
         "report": _command("report", run, "--json"),
         "status": _command("status", run, "--json")["run"],
-        "prometheus": asyncio.run(_scrape(run, views, settle_s)),
+        "prometheus": asyncio.run(_scrape(run)),
         "trace": trace,
         "trace events": Counter(e["ph"] for e in trace_events),
         "trace timestamps": {
@@ -105,16 +104,12 @@ def _command(*words: object) -> Any:
     return json.loads(out.getvalue())
 
 
-async def _scrape(run: Path, views: str, settle_s: float) -> dict[str, float]:
-    page_of = importlib.import_module(f"torchtitan_rl_ft.{views}.status_page").page_of
-    follower_of = importlib.import_module(f"torchtitan_rl_ft.{views}.following").follower_of
+async def _scrape(run: Path) -> dict[str, float]:
     resolved = Resolved.read(run, only_to_look=True)
     warnings = EventLog(run / "warnings.jsonl", run="run", role="supervisor", name="supervisor")
     page = page_of(resolved, follower_of(resolved), warnings)
     async with TestClient(TestServer(page.app())) as client:
-        for _ in range(3 if settle_s else 1):
-            await asyncio.sleep(settle_s)
-            text = await (await client.get("/metrics")).text()
+        text = await (await client.get("/metrics")).text()
     warnings.close()
     return {
         " ".join((sample.name, *sample.labels.values())): sample.value
@@ -126,9 +121,3 @@ async def _scrape(run: Path, views: str, settle_s: float) -> dict[str, float]:
 
 def recorded() -> dict[str, Any]:
     return json.loads(lzma.decompress((GOLDEN / "figures.json.xz").read_bytes()))
-
-
-if __name__ == "__main__":
-    with tempfile.TemporaryDirectory() as temp:
-        found = {c: figures(unpack(c, Path(temp) / c), "roles", 2.0) for c in CASES}
-    (GOLDEN / "figures.json.xz").write_bytes(lzma.compress(json.dumps(found).encode()))

@@ -24,6 +24,7 @@ from torchtitan_rl_ft.journal.records import CommitRecord, Member, SealedBatch, 
 from torchtitan_rl_ft.journal.store import Journal
 from torchtitan_rl_ft.models.tiny import EOS, tiny_tokenizer
 from torchtitan_rl_ft.plugins.failures import Failure, failure
+from torchtitan_rl_ft.plugins.protocols import PluginContext
 from torchtitan_rl_ft.rewards.conventions import native_caller
 from torchtitan_rl_ft.rewards.filters import InProcessFilter
 from torchtitan_rl_ft.rewards.functions import Failed
@@ -41,7 +42,6 @@ from torchtitan_rl_ft.rollout.group_pool import GroupPool
 from torchtitan_rl_ft.rollout.group_rollout import GroupRollout
 from torchtitan_rl_ft.rollout.judging import Scorer
 from torchtitan_rl_ft.rollout.loop import RolloutLoop
-from torchtitan_rl_ft.rollout.protocols import PluginContext
 from torchtitan_rl_ft.rollout.serving_client import ServedPolicy, ServingUnavailable
 from torchtitan_rl_ft.rollout.tasks.sorting import SortDigits, reward
 from torchtitan_rl_ft.rollout.transcript_log import TranscriptLog
@@ -260,8 +260,8 @@ class Host:
             tip.step + 1,
             head.batch_id,
             head.digest,
-            tip.token,
-            next_token(tip.token, head.digest, self.journal.last_commit_id()),
+            tip.history_id,
+            next_token(tip.history_id, head.digest, self.journal.last_commit_id()),
             1,
             1,
             split(batch, 1),

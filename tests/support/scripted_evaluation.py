@@ -1,10 +1,10 @@
 """The record of an evaluation whose rewards are given."""
 
+from torchtitan_rl_ft.plugins.protocols import Prompt
 from torchtitan_rl_ft.rewards.scores import Score, reward_log
 from torchtitan_rl_ft.rollout.evaluation.answers import Answer
 from torchtitan_rl_ft.rollout.evaluation.record import record_of
 from torchtitan_rl_ft.rollout.evaluation.sets import EvaluationSet
-from torchtitan_rl_ft.rollout.protocols import Prompt
 from torchtitan_rl_ft.rollout.serving_client import ServedPolicy
 from torchtitan_rl_ft.version import Version
 

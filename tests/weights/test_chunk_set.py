@@ -7,7 +7,7 @@ import pytest
 from images import Policy
 
 from torchtitan_rl_ft.weights.chunk_set import ChunkSet
-from torchtitan_rl_ft.weights.image import lie_within, merge, subtract, total
+from torchtitan_rl_ft.weights.image import lie_within, merge, total
 from torchtitan_rl_ft.weights.server.messages import decode_answer, encode_answer
 
 NAMES = "or_", "and_", "sub", "xor", "eq", "ne", "le", "lt", "ge", "gt"
@@ -29,8 +29,7 @@ def test_it_agrees_with_a_set(seed):
         assert [i for i in range(-2, 310) if i in x] == sorted(a)
         for combine in OPERATORS:
             assert combine(x, y) == combine(x, b) == combine(a, y) == combine(a, b), combine
-        for packed in True, False:
-            assert decode_answer(encode_answer(x, packed), ChunkSet).bits == x.bits
+        assert decode_answer(encode_answer(x), ChunkSet).bits == x.bits
 
 
 def test_ranges_are_those_of_the_chunks():
@@ -41,4 +40,4 @@ def test_ranges_are_those_of_the_chunks():
         ranges, parts = ([manifest.chunks[i].range for i in found] for found in (held, asked))
         assert manifest.ranges_of(ChunkSet.of(held)) == merge(ranges)
         assert manifest.bytes_in(held) == total(ranges)
-        assert lie_within(parts, merge(ranges)) == (not subtract(parts, ranges))
+        assert lie_within(parts, merge(ranges)) == (asked <= held)

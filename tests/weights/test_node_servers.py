@@ -20,9 +20,6 @@ from torchtitan_rl_ft.host import process
 from torchtitan_rl_ft.planning.cluster_plan import ClusterPlan
 from torchtitan_rl_ft.run_folder import ProcessId
 from torchtitan_rl_ft.serving.policy.weight_servers import WeightServers
-from torchtitan_rl_ft.weights.manifest import WeightsInvalid
-from torchtitan_rl_ft.weights.messages import Location
-from torchtitan_rl_ft.weights.version_reader import open_version
 
 pytest.importorskip("nixl_cu13", reason="weights over UCX need the extra ucx")
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(120)]
@@ -112,11 +109,6 @@ async def open_cluster(run, model, gpus, planned=(), **rollout):
             yield cluster
 
 
-def read(location):
-    with open_version(location, TOKEN) as (manifest, tensors):
-        return manifest.image.header + b"".join(tensors)
-
-
 async def test_only_nodes_with_engines_receive_a_version(tmp_path, model):
     gpus = {"a": 2, "b": 1, "t": 0, "u": 0, "idle": 0}
     async with open_cluster(tmp_path, model, gpus, planned=["t", "absent"], engines=3) as cluster:
@@ -129,16 +121,8 @@ async def test_only_nodes_with_engines_receive_a_version(tmp_path, model):
         _, directory = await cluster.ask("GET", "/v1/holders")
         assert {holder["host"] for holder in directory["holders"]} == {"a", "b", "t", "u"}
 
-        written = cluster.policy(2)
-        _, answer = await cluster.ask(
-            "GET", "/v1/weights", params=written.manifest.version.to_json()
-        )
-        location = msgspec.convert(answer, Location)
-        location.path = f"/not/on/the/head/{Path(location.path).name}"
-        assert await asyncio.to_thread(read, location) == written.data
-        location.path += "-recycled"
-        with pytest.raises(WeightsInvalid, match=f"on node {location.node} cannot be read"):
-            await asyncio.to_thread(read, location)
+        written, servers = cluster.policy(2), cluster.pool.service.weight_servers
+        assert written.is_in(servers.locate(written.manifest.version))
 
         status, answer = await cluster.reserve(3, "absent")
         assert status == 503 and "node absent is not available" in answer["error"]

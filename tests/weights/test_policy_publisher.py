@@ -12,7 +12,6 @@ from publishing_rank import Rank
 from torchtitan_rl_ft.rpc.client import RoleRefused, RoleUnreachable
 from torchtitan_rl_ft.version import Version
 from torchtitan_rl_ft.weights import limits
-from torchtitan_rl_ft.weights.manifest import read_and_verify
 from torchtitan_rl_ft.weights.server import launch
 from torchtitan_rl_ft.weights.shard_writer import NonFiniteWeights
 
@@ -64,14 +63,6 @@ def test_late_answers_are_retried_and_refusals_are_not(rank, route, status, erro
     with pytest.raises(error, match="as serving says"):
         rank.publish(Version(1, "t"))
     assert rank.publish(Version(1, "t")) == 7
-
-
-def test_a_serving_of_the_release_gets_a_folder(rank):
-    rank.errors["/v1/reserve"] = RoleRefused(404, "Not Found")
-    assert rank.publish(Version(1, "ab" * 16)) == 7
-    folder = rank.run.weights / "step-1-abababab"
-    body = rank.asked[-1][1]
-    assert (body["path"], body["manifest_digest"]) == (str(folder), read_and_verify(folder).digest)
 
 
 def test_a_late_folder_is_announced_again_and_a_lost_one_is_written_again(tmp_path):

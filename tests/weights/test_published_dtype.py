@@ -69,10 +69,10 @@ def published(rank, step):
 @pytest.mark.parametrize("transport", ["nixl", "disk"])
 @pytest.mark.parametrize("dtype", ["bfloat16", "float16", "float32", None])
 def test_the_bytes_are_those_that_the_engine_would_cast(tmp_path, transport, dtype):
-    """None stands for engines that differ, and for a kept session of an earlier release."""
+    """None stands for engines that differ."""
     rank = Rank(tmp_path, transport=transport, trained="float32")
     rank.weights["large"] = torch.randn(2100, 1000)  # two chunks also in 16 bits
-    rank.status = {"dtype": dtype} if dtype else {}
+    rank.status = {"dtype": dtype}
     expected = {n: t.to(getattr(torch, dtype or "float32")) for n, t in rank.weights.items()}
     found, on_disk = published(rank, 1)
     torch.testing.assert_close(found, expected, rtol=0, atol=0)

@@ -309,32 +309,17 @@ async def test_no_proof_comes_from_damaged_bytes(nodes, tmp_path, model, damaged
     else:
         flip(copy.path, policy, tensor)
     layouts = [("float32", 1, cpu_hash.__name__)] if damaged == "received" else []
-    commit = m.Commit(copy.id, policy.manifest, [], layouts, verify_once=True)
+    commit = m.Commit(copy.id, policy.manifest, [], layouts)
     copy = (await b.client.call(commit, m.Committed, LIMIT_S)).copy
     assert not copy.complete and f"tensor {tensor} in" in copy.problem
 
 
-async def test_the_released_forms_of_requests_and_answers_work(nodes):
-    """A serving role of an earlier release sends whole manifests, and expects lists of chunks."""
+async def test_a_manifest_must_be_posted_and_have_its_digest(nodes):
     a, b, _ = nodes
-
-    async def post(node, request, route=""):
-        url, body = node.client.url + (route or request.route), msgspec.json.encode(request)
-        headers = {"Authorization": f"Bearer {SECRET}"}
-        async with node.http.post(url, data=body, headers=headers) as response:
-            return response.status, await response.json()
-
-    _, (id, file) = await post(a, m.Reserve(1, len(POLICY.data)))
-    POLICY.write(file)
-    assert (await post(a, m.Commit(id, POLICY.manifest.digest, [0])))[0] == m.UNKNOWN_MANIFEST
-    _, committed = await post(a, m.Commit(id, POLICY.manifest, POLICY.all_chunks))
-    assert committed["copy"]["chunks"] == POLICY.all_chunks
-    _, copy = await post(b, m.Receive(None, POLICY.manifest, POLICY.all_chunks, a.client.url, id))
-    assert copy["chunks"] == POLICY.all_chunks and POLICY.is_in(copy["path"])
-    _, described = await post(b, {}, m.Describe.route)
-    assert described["copies"] == [
-        [copy, msgspec.json.decode(msgspec.json.encode(POLICY.manifest))]
-    ]
+    id, _ = await a.client.call(m.Reserve(1, len(POLICY.data)), tuple[str, str], LIMIT_S)
+    with pytest.raises(ServerError) as unknown:
+        await a.client.call(m.Commit(id, POLICY.manifest.digest, [0]), m.Committed, LIMIT_S)
+    assert unknown.value.status == m.UNKNOWN_MANIFEST
 
     with pytest.raises(ServerError, match="has the digest"):
         route = m.MANIFEST_ROUTE.format(digest="0" * 64)

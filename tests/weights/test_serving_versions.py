@@ -83,4 +83,4 @@ def test_the_stored_fields_are_those_of_the_release(tmp_path: Path) -> None:
     store = VersionStore(tmp_path)
     assert store.find(Version(4, "ab")) == store.of(5) is not None
     store.raise_to(8)
-    assert json.loads((tmp_path / VERSIONS_FILE).read_text()) == {**stored, "next": 8}
+    assert json.loads((tmp_path / VERSIONS_FILE).read_text()) == {"next": 8, "releases": [release]}

@@ -12,7 +12,6 @@ import pytest
 from images import Policy, flip
 from policies import tiny_model, write_policy
 
-from torchtitan_rl_ft.compat.holders.views import link_view, make_view, with_sha256
 from torchtitan_rl_ft.run_folder import ProcessId
 from torchtitan_rl_ft.weights.image import WEIGHTS_FILE
 from torchtitan_rl_ft.weights.manifest import MANIFEST_FILE, read_and_verify, read_manifest
@@ -63,20 +62,15 @@ def test_a_committed_upload_is_a_policy_folder(store):
     assert read_and_verify(buffer.folder) == ONE.manifest
 
 
-def test_a_link_to_a_view_is_no_buffer_and_a_view_does_not_outlive_its_version(store):
+def test_the_next_process_finds_and_recycles_a_copy(store):
     buffer = published(store, ONE)
-    view = make_view(buffer, with_sha256(ONE.manifest, buffer.memory.data))
-    link_view(store.folder, ONE.manifest.version, view)
-    (link,) = set(store.folder.glob("step-*")) - {buffer.folder}
     assert memory.stored_bytes(store.folder) == NBYTES
     store = restarted(store)
     assert [b.id for b in store.buffers] == [buffer.id]
-    assert (link / WEIGHTS_FILE).read_bytes() == ONE.data and read_and_verify(link)
     recycled = published(store, TWO, [buffer.id])
     assert recycled.memory.stat().st_ino == buffer.memory.stat().st_ino
-    assert recycled.memory.stat().st_nlink == 1 and not link.exists()
-    with pytest.raises(UnknownBuffer), store.holding(buffer.id):
-        pass
+    with pytest.raises(UnknownBuffer):
+        store[buffer.id]
     assert [b.id for b in restarted(store).buffers] == [recycled.id]
 
 
@@ -228,15 +222,6 @@ def test_memory_is_reclaimed_only_when_server_and_owner_are_dead(tmp_path):
     assert [s.folder.parent.exists() for s in (running, kept, left)] == [True, True, False]
 
 
-def test_a_shared_upload_is_not_recycled_even_by_the_next_process(store):
-    policy = Policy.random(0.1)
-    shared = store.reserve_shared(1, policy.manifest.image)
-    policy.write(shared.folder / WEIGHTS_FILE)
-    store.commit(shared.id, policy.manifest, policy.all_chunks)
-    restarted(store).reserve(2, len(policy.data), [shared.id])
-    assert shared.memory.removed
-
-
 def test_the_next_process_recycles_an_incomplete_copy_but_no_upload(store):
     partial = store.commit(written(store, ONE).id, ONE.manifest, ONE.all_chunks[::2])
     upload = written(store, TWO)
@@ -248,15 +233,10 @@ def test_the_next_process_recycles_an_incomplete_copy_but_no_upload(store):
 
 
 def test_a_copy_without_room_replaces_only_the_uploads_that_it_has_overtaken(store, monkeypatch):
-    (spare := store.folder / "spare-1").mkdir()  # of an earlier release
-    (spare / WEIGHTS_FILE).write_bytes(ONE.data)
-    store = restarted(store)
     later, copy = written(store, THREE), store.reserve(2, NBYTES, manifest=TWO.manifest)
     monkeypatch.setattr(memory, "free_bytes", lambda folder: 0)
-    store.allocate(copy)
-    assert "weights.memory_folder" in copy.no_memory and store.buffers == [later, copy]
+    assert "weights.memory_folder" in store.allocate(copy) and store.buffers == [later, copy]
     overtaken = written(store, TWO)
     monkeypatch.setattr(memory, "free_bytes", lambda folder: NBYTES * overtaken.memory.removed)
-    store.allocate(copy)
-    assert not copy.no_memory and not copy.memory.unallocated_bytes
+    assert not store.allocate(copy) and not copy.memory.unallocated_bytes
     assert store.buffers == [later, copy]

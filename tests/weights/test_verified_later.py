@@ -45,7 +45,7 @@ class Trainer:
         return asyncio.create_task(asyncio.to_thread(self._publisher.publish, version(step)))
 
     def damage(self, step: int) -> None:
-        folder = Path(self.pool.service.versions.locate(version(step)).path)
+        folder = Path(self.pool.service.weight_servers.locate(version(step)))
         with open(folder / WEIGHTS_FILE, "r+b") as file:
             file.seek(-4, 2)
             file.write(b"\x01\x02\x03\x04")

@@ -114,11 +114,11 @@ async def test_engines_load_the_file_that_the_trainer_wrote(tmp_path, model):
         directory = await get(pool, "/v1/holders")
         assert [(w["step"], w["relays"]) for w in directory["wanted"]] == [(4, ["relay-0"])]
         (holder,) = directory["holders"]
-        assert holder.keys() >= {"name", "kind", "url", "pid", "start_time", "host", "silent_s"}
+        assert holder.keys() >= {"name", "url", "pid", "start_time", "host", "silent_s"}
         assert (holder["used"], holder["gives_to"], holder["failing"]) == (0, None, [])
         nbytes = sum(tensor.nbytes for tensor in policy(pool, 4).manifest.tensors.values())
-        held = [(h["step"], h["whole"], h["nbytes"], h["conflict"]) for h in holder["held"]]
-        assert held == [(3, True, nbytes, False), (4, True, nbytes, False)]
+        held = [(h["step"], h["whole"], h["nbytes"]) for h in holder["held"]]
+        assert held == [(3, True, nbytes), (4, True, nbytes)]
         assert (await publish(pool, 1))["version"] == 5, "a trainer went back to a checkpoint"
         assert await pool.publish(6) == (6, [0, 1]), "folders are still accepted"
         assert pool.seen("install")[-1]["transport"] == "disk"

@@ -85,17 +85,6 @@ OUTPUT_PATH = Flag("The job writes there, so a URL is refused.")
 NO_CREDENTIALS = Flag("A value that contains a password, token or key is refused.")
 
 
-@dataclass(frozen=True, eq=False)
-class Alias(Marker):
-    """Another name for the key in its section."""
-
-    name: str
-
-    @property
-    def note(self) -> str:
-        return f"Alias: {self.name}."
-
-
 # When the key applies -------------------------------------------------------------------------
 
 FOR_EVALUATION = Flag("No effect with rl.eval_prompts = 0.")

@@ -68,7 +68,6 @@ class LedgerClient:
         # Each heartbeat tells the ledger these addresses, one for each rank, from which a new group
         # can fetch this group's state.
         self.state_addresses: tuple[str, ...] = ()
-        self.writes_exports = False
 
     def attach(self) -> tuple[AttachAnswer, Version]:
         """Register a new trainer. Return what it should load, and the version of the newest
@@ -87,7 +86,7 @@ class LedgerClient:
         why = "no batch was sealed"
         while (left := end - clock.real()) > 0:
             poll_s = min(left, POLL_S)
-            query = _encode(m.NextQuery(step, poll_s, self.member.uuid, token, self.writes_exports))
+            query = _encode(m.NextQuery(step, poll_s, self.member.uuid, token))
             try:
                 body = self._rpc.get(
                     "/v1/ledger/next", deadline_s=min(left, POLL_S + GRACE_S), **query

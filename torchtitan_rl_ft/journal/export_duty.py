@@ -23,13 +23,11 @@ class Unfinished(Enum):
 
     Attributes:
         NOT_TAKEN: No group took the order in time.
-        OWN_TRAINER: A user's own program trains the job, and takes no orders to export.
         GIVEN_BACK: The group that took the order asked for new work without reporting a result.
         WRITER_LOST: The group that took the order has died.
     """
 
     NOT_TAKEN = auto()
-    OWN_TRAINER = auto()
     GIVEN_BACK = auto()
     WRITER_LOST = auto()
 
@@ -66,16 +64,6 @@ class ExportDuty:
         self._wake_members = wake_members
         self._request: _Request | None = None
         self._changes = Changes()
-        # These are the uuids of the members that take orders to export.
-        self._writers: set[str] = set()
-        self._has_own_trainer = False
-
-    def introduce(self, uuid: str, *, writes: bool) -> None:
-        """Record whether a member can write exports. Each request for work says so."""
-        if writes:
-            self._writers.add(uuid)
-        elif uuid in self._members:
-            self._has_own_trainer = True
 
     @property
     def is_asking(self) -> bool:
@@ -98,8 +86,6 @@ class ExportDuty:
         idle_since_s = clock()
         try:
             while request.end is None:
-                if self._has_own_trainer and not self._writers:
-                    return Unfinished.OWN_TRAINER
                 if request.writer and not self._members.alive(request.writer):
                     return Unfinished.WRITER_LOST
                 if request.writer or self._any_at_work():
@@ -128,7 +114,7 @@ class ExportDuty:
             self._end(request, Unfinished.GIVEN_BACK)
         if request.writer or held != request.version or self._any_at_work():
             return None
-        if uuid not in self._writers or not self._members.alive(uuid):
+        if not self._members.alive(uuid):
             return None
         request.writer = uuid
         self._members.set_busy(uuid, True)

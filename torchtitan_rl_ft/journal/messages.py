@@ -62,7 +62,6 @@ class NextQuery(Struct):
     timeout_s: float = 0.0
     uuid: str = ""
     history_id: str = msgspec.field(name="token", default="")
-    exports: bool = False  # the caller writes exports, which a user's own trainer does not
 
 
 class NextBatch(Struct, frozen=True, tag_field="status", tag="ready"):

@@ -558,8 +558,3 @@ def decide_refused(
     if count < limit:
         return after, "retry", f"numeric refusal {count} of {limit}"
     return after, at_limit, f"batch {batch_id} was refused {count} times on numeric grounds"
-
-
-def State(step: int, token: str) -> Version:
-    """Build a `Version`. Earlier releases documented this name for callers of `LedgerClient`."""
-    return Version(step, token)

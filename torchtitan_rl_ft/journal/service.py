@@ -100,7 +100,6 @@ def routes(ledger: Ledger) -> list[web.RouteDef]:
     async def next_batch(request: web.Request) -> web.Response:
         with _http_errors(ledger):
             query = msgspec.convert(dict(request.query), m.NextQuery, strict=False)
-            ledger.exports.introduce(query.uuid, writes=query.exports)
             timeout_s = min(query.timeout_s, MAX_POLL_S)
             return _json(await ledger.next(query.step, query.uuid, timeout_s, query.history_id))
 

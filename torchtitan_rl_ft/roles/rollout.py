@@ -44,6 +44,7 @@ from torchtitan_rl_ft.liveness import clock, phase_file
 from torchtitan_rl_ft.liveness.loop_beats import beating
 from torchtitan_rl_ft.planning import concurrency
 from torchtitan_rl_ft.planning.job_plan import JobPlan
+from torchtitan_rl_ft.plugins.protocols import DataSource, PluginContext
 from torchtitan_rl_ft.preflight.rules.evaluation import require_context
 from torchtitan_rl_ft.reports.ettr_metrics import EttrMetrics
 from torchtitan_rl_ft.reports.otel import export_events
@@ -68,7 +69,6 @@ from torchtitan_rl_ft.rollout.judges import Judges
 from torchtitan_rl_ft.rollout.judging import Scorer, open_environment, open_scorer
 from torchtitan_rl_ft.rollout.loop import RolloutLoop
 from torchtitan_rl_ft.rollout.outdated_samples import reissue_outdated
-from torchtitan_rl_ft.rollout.protocols import DataSource, PluginContext
 from torchtitan_rl_ft.rollout.replay import DumpReplay
 from torchtitan_rl_ft.rollout.serving_client import ServingClient
 from torchtitan_rl_ft.rollout.settings import (

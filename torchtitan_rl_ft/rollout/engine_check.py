@@ -61,7 +61,7 @@ class EngineCheck:
             except (ServingUnavailable, GenerationFailed) as e:
                 ev.emit(self._events, ev.Warn, cause=f"memory of engines not released: {e}")
         if self._on_usage is not None:
-            # Serving of 0.4.0 lacks the route. No batch waits or warns for the sake of metrics.
+            # No batch waits or warns for the sake of metrics.
             with contextlib.suppress(ServingUnavailable, GenerationFailed):
                 self._on_usage(await self._serving.take_usage())
         self.took_s = clock.real() - started_s

@@ -33,13 +33,13 @@ from torchtitan_rl_ft.journal.store import FinishedGroup, NewGroup, PromptGroup
 from torchtitan_rl_ft.liveness import clock, pulse
 from torchtitan_rl_ft.platform.heap import trim_heap
 from torchtitan_rl_ft.plugins.loading import describe_error
+from torchtitan_rl_ft.plugins.protocols import DataSource, Prompt
 from torchtitan_rl_ft.rollout.batch_builder import BatchBuilder, group_name
 from torchtitan_rl_ft.rollout.context import RolloutContext
 from torchtitan_rl_ft.rollout.episode import GroupDropped
 from torchtitan_rl_ft.rollout.group_rollout import GroupFiltered, GroupRollout, ScoredGroup
 from torchtitan_rl_ft.rollout.image_limits import require_text
 from torchtitan_rl_ft.rollout.partials import PartialGroup, PartialWriter
-from torchtitan_rl_ft.rollout.protocols import DataSource, Prompt
 from torchtitan_rl_ft.rollout.response_keeper import ResponseKeeper
 from torchtitan_rl_ft.rollout.schedule import Groups, Plan
 from torchtitan_rl_ft.rollout.sealing import AcceptedGroup, group_arrays

@@ -26,7 +26,7 @@ from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.events.history import VARIED
 from torchtitan_rl_ft.journal.drop_kinds import ENVIRONMENT, FILTER, GENERATION, REWARD
 from torchtitan_rl_ft.liveness import clock
-from torchtitan_rl_ft.plugins.protocols import describe_prompt
+from torchtitan_rl_ft.plugins.protocols import Prompt, describe_prompt
 from torchtitan_rl_ft.plugins.retries import CallsKeepFailing, EvaluationWaits, Retries, Waits
 from torchtitan_rl_ft.rewards.filters import FilterFailed
 from torchtitan_rl_ft.rewards.overlong import overlong_penalty
@@ -38,7 +38,6 @@ from torchtitan_rl_ft.rollout.episode import Episode, GroupDropped
 from torchtitan_rl_ft.rollout.error_reward import ranked_last
 from torchtitan_rl_ft.rollout.judging import Scorer
 from torchtitan_rl_ft.rollout.partials import PartialGroup
-from torchtitan_rl_ft.rollout.protocols import Prompt
 from torchtitan_rl_ft.rollout.replies import Evaluated, Replies
 from torchtitan_rl_ft.rollout.sample_times import GroupTimes
 from torchtitan_rl_ft.rollout.serving_client import GenerationFailed

@@ -28,6 +28,7 @@ from torchtitan_rl_ft.exit_codes import is_transient, transient_if
 from torchtitan_rl_ft.liveness import clock
 from torchtitan_rl_ft.plugins.controls import Control
 from torchtitan_rl_ft.plugins.history import code_fingerprint
+from torchtitan_rl_ft.plugins.protocols import PluginContext, Prompt, Response
 from torchtitan_rl_ft.plugins.retries import FIRST_PAUSE_S, LONGEST_PAUSE_S, Retries
 from torchtitan_rl_ft.plugins.workers.process import WorkerRefused
 from torchtitan_rl_ft.rewards.filters import Filter, InProcessFilter, WorkerFilter
@@ -36,7 +37,6 @@ from torchtitan_rl_ft.rollout.episode import Episode
 from torchtitan_rl_ft.rollout.error_reward import assign_penalties, with_penalties
 from torchtitan_rl_ft.rollout.job_environment import JobEnvironment
 from torchtitan_rl_ft.rollout.plugins import load_filter
-from torchtitan_rl_ft.rollout.protocols import PluginContext, Prompt, Response
 from torchtitan_rl_ft.run_folder import start_count
 
 if TYPE_CHECKING:

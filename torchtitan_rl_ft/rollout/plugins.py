@@ -16,7 +16,7 @@ from torchtitan_rl_ft.files import read_if_exists
 from torchtitan_rl_ft.journal.stored_run import StoredRun
 from torchtitan_rl_ft.models.vision import is_text_model
 from torchtitan_rl_ft.plugins.loading import load
-from torchtitan_rl_ft.rollout.protocols import DataSource, GroupFilter, PluginContext
+from torchtitan_rl_ft.plugins.protocols import DataSource, GroupFilter, PluginContext
 from torchtitan_rl_ft.run_folder import RunFolder, job_inputs
 from torchtitan_rl_ft.run_format import from_upgrade
 

@@ -16,10 +16,10 @@ from torchtitan_rl_ft.concurrency.fairness import turn
 from torchtitan_rl_ft.config.derived.evaluation import Sampling
 from torchtitan_rl_ft.events import types as ev
 from torchtitan_rl_ft.liveness import clock
+from torchtitan_rl_ft.plugins.protocols import Prompt
 from torchtitan_rl_ft.rollout.context import RolloutContext
 from torchtitan_rl_ft.rollout.episode import Episode
 from torchtitan_rl_ft.rollout.partials import PartialGroup
-from torchtitan_rl_ft.rollout.protocols import Prompt
 from torchtitan_rl_ft.rollout.serving_client import (
     UNAVAILABLE_RETRY_S,
     GenerationFailed,

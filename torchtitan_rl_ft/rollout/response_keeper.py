@@ -25,6 +25,7 @@ from torchtitan_rl_ft.journal.errors import JournalStateError
 from torchtitan_rl_ft.journal.records import arrays_in_file
 from torchtitan_rl_ft.journal.store import PromptGroup
 from torchtitan_rl_ft.journal.stored_run import StoredRun
+from torchtitan_rl_ft.plugins.protocols import Prompt
 from torchtitan_rl_ft.reports.responses import (
     EXTREMES,
     KeptResponse,
@@ -36,7 +37,6 @@ from torchtitan_rl_ft.reports.thumbnails import thumbnails
 from torchtitan_rl_ft.rollout.batch_text import BatchText
 from torchtitan_rl_ft.rollout.context import RolloutContext
 from torchtitan_rl_ft.rollout.group_rollout import ScoredGroup
-from torchtitan_rl_ft.rollout.protocols import Prompt
 from torchtitan_rl_ft.rollout.response_files import ResponseFiles
 from torchtitan_rl_ft.rollout.sealing import group_arrays
 

@@ -15,7 +15,6 @@ Seconds = Annotated[float, msgspec.Meta(gt=0)]
 
 STATUS_ROUTE = "/v1/status"
 VERSION_ROUTE = "/v1/version"
-WEIGHTS_ROUTE = "/v1/weights"
 
 
 class Checked(msgspec.Struct):

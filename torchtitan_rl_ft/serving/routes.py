@@ -8,20 +8,15 @@ from __future__ import annotations
 
 import asyncio
 import functools
-from collections.abc import Awaitable, Callable
-from typing import Any
+from collections.abc import Callable
 
 import msgspec
 from aiohttp import web
 
-from torchtitan_rl_ft.compat.holders.directory import HolderDirectory
-from torchtitan_rl_ft.compat.holders.messages import LeaseRequest, Report, Returned
-from torchtitan_rl_ft.compat.holders.offered import with_manifest
 from torchtitan_rl_ft.rpc.server import RequestError, read_body, read_large_body, read_query
 from torchtitan_rl_ft.rpc.serving import (
     STATUS_ROUTE,
     VERSION_ROUTE,
-    WEIGHTS_ROUTE,
     ReleaseRequest,
     ScaleRequest,
     TakeUsage,
@@ -34,7 +29,6 @@ from torchtitan_rl_ft.serving.policy.manifests import ManifestParser
 from torchtitan_rl_ft.serving.sampling.route import GenerateRoute
 from torchtitan_rl_ft.serving.service import ServingService
 from torchtitan_rl_ft.serving.session.ownership import Ownership
-from torchtitan_rl_ft.version import Version
 from torchtitan_rl_ft.weights.messages import (
     CopyRequest,
     PublishRequest,
@@ -42,7 +36,6 @@ from torchtitan_rl_ft.weights.messages import (
     ReserveRequest,
 )
 from torchtitan_rl_ft.weights.server.client import ServerError
-from torchtitan_rl_ft.weights.transports.base import WeightsLost
 
 MAX_LONG_POLL_S = 30.0
 """The longest time that a request for the next version waits, whatever timeout it asks for."""
@@ -68,17 +61,14 @@ class Routes:
     ) -> None:
         self._service, self._stop, self._ownership = service, stop, ownership
         self._generate = GenerateRoute(service.sampler, service.admission, lambda: service.version)
-        servers = service.weight_servers
-        self._directory = HolderDirectory(servers) if servers is not None else None
         self._parsers = {"manifest": ManifestParser()}
 
     def table(self) -> list[web.RouteDef]:
         """Return the routes to add to serving's HTTP server."""
         return [
-            *(self._in_memory(self._directory) if self._directory is not None else []),
+            *(self._in_memory() if self._service.weight_servers is not None else []),
             web.post(PublishRequest.route, self.publish),
             web.get(VERSION_ROUTE, self.version),
-            web.get(WEIGHTS_ROUTE, self.weights),
             web.post(GenerateRequest.route, self._generate.handle),
             web.get(STATUS_ROUTE, self.status),
             web.post(TimedRequest.route, self.check),
@@ -89,23 +79,14 @@ class Routes:
             web.post("/v1/shutdown", self.shutdown),
         ]
 
-    def _in_memory(self, directory: HolderDirectory) -> list[web.RouteDef]:
+    def _in_memory(self) -> list[web.RouteDef]:
         """Return the routes that exist only if the session has weight servers."""
-
-        def post(kind: Any, answer: Callable[[Any], Awaitable[Any]]) -> web.RouteDef:
-            async def handle(request: web.Request) -> web.Response:
-                return web.json_response(await answer(await read_body(request, kind)))
-
-            return web.post(kind.route, handle)
 
         return [
             web.post(ReserveRequest.route, self.reserve),
             web.post(ReserveCopy.route, functools.partial(self.reserve, copy=True)),
             web.post(CopyRequest.route, self.copy),
             web.get("/v1/holders", self.holders),
-            post(Report, directory.report),
-            post(LeaseRequest, directory.lease),
-            post(Returned, directory.returned),
         ]
 
     async def reserve(self, request: web.Request, copy: bool = False) -> web.Response:
@@ -146,10 +127,9 @@ class Routes:
         `PublishRequest`)."""
         body = await read_large_body(request, PublishRequest, self._parsers)
         self._check_publisher(body.attempt)
-        async with with_manifest(body, self._directory) as complete:
-            published = await self._service.versions.publish(
-                complete, lambda: self._check_publisher(body.attempt)
-            )
+        published = await self._service.versions.publish(
+            body, lambda: self._check_publisher(body.attempt)
+        )
         if self._ownership is not None:
             await self._ownership.published(body.attempt)
         return web.json_response(msgspec.to_builtins(published))
@@ -181,25 +161,11 @@ class Routes:
             return web.json_response({**answer, "awaits_publish": awaits})
         return web.json_response(await service.wait_version(query.after, timeout_s))
 
-    async def weights(self, request: web.Request) -> web.Response:
-        """Answer with the `Location` of the version that the query's `step` and `token` name.
-
-        The status is 410 if those weights are gone for good, and 503 if they may become available
-        again.
-        """
-        version = read_query(request, Version)
-        try:
-            location = self._service.versions.locate(version)
-        except WeightsLost as e:
-            raise RequestError(410, str(e)) from e
-        if location is None:
-            raise RequestError(503, f"no weight server holds step {version.step} at the moment")
-        return web.json_response(msgspec.to_builtins(location))
-
     async def holders(self, request: web.Request) -> web.Response:
         """List the versions that engines need, and what each weight server holds and sends."""
-        assert self._directory is not None
-        return web.json_response(self._directory.to_json())
+        servers = self._service.weight_servers
+        assert servers is not None
+        return web.json_response(servers.directory())
 
     async def status(self, request: web.Request) -> web.Response:
         """Report the served version, and the state of engines, weight servers and session."""

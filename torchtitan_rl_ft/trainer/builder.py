@@ -106,7 +106,6 @@ def build_loop(
         rank: the other services of this process.
     """
     state, heartbeat = TrainState(), LiveBeats(rank.quick_client)
-    client.writes_exports = True
     ledger = GroupLedger(
         client=client,
         link=rank.link,

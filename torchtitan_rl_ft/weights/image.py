@@ -9,7 +9,6 @@ from __future__ import annotations
 import hashlib
 import json
 import math
-import sys
 from bisect import bisect_right
 from collections.abc import Iterable, Mapping, Sequence
 from functools import cached_property
@@ -43,29 +42,6 @@ class Image:
             start, end = (len(self.header) + at for at in fields[name]["data_offsets"])
             self.tensors[name] = TensorSpan(dtype, list(shape), start, end)
 
-    @classmethod
-    def from_header(cls, header: bytes) -> Image:
-        """Raises ValueError."""
-        try:
-            fields = json.loads(header[8:])
-            fields.pop("__metadata__", None)
-            image = cls(
-                {n: (t["dtype"], [abs(int(x)) for x in t["shape"]]) for n, t in fields.items()}
-            )
-        except (ValueError, KeyError, TypeError, AttributeError, OverflowError) as e:
-            raise ValueError(f"`header` is not a safetensors header: {e!r}") from e
-        if image.header != header or not image.ranges:
-            raise ValueError("`header` must list tensors, sorted by name and without gaps")
-        return image
-
-    @cached_property
-    def ranges(self) -> list[Range]:
-        """The bytes of each tensor, in file order."""
-        return [(span.start, span.end) for span in self.tensors.values()]
-
-    def tensor_at(self, offset: int) -> str:
-        return list(self.tensors)[bisect_right(self.ranges, offset, key=lambda r: r[1])]
-
     @cached_property
     def layout_digest(self) -> str:
         """Equal exactly for images with equal names, dtypes and shapes."""
@@ -81,21 +57,6 @@ def merge(ranges: Iterable[Range]) -> list[Range]:
         else:
             merged.append((start, end))
     return merged
-
-
-def clip(parts: Iterable[Range], ranges: Iterable[Range]) -> list[Range]:
-    """What lies within `ranges` of each of `parts`."""
-    within, clipped = merge(ranges), []
-    for start, end in parts:
-        first = bisect_right(within, start, key=lambda r: r[1])
-        last = bisect_right(within, end, key=lambda r: r[0])
-        clipped += [(max(start, a), min(end, b)) for a, b in within[first:last]]
-    return [(start, end) for start, end in clipped if start < end]
-
-
-def subtract(ranges: Iterable[Range], taken: Iterable[Range]) -> list[Range]:
-    edges = [0, *(edge for hole in merge(taken) for edge in hole), sys.maxsize]
-    return clip(merge(ranges), zip(edges[::2], edges[1::2], strict=True))
 
 
 def lie_within(parts: Iterable[Range], ranges: Sequence[Range]) -> bool:

@@ -121,24 +121,19 @@ def tensor_entry(dtype: str, shape: Iterable[int], raw: Any, file: str) -> Tenso
     return TensorEntry(dtype, list(shape), hashlib.sha256(raw).hexdigest(), file)
 
 
-class _StoredManifest(msgspec.Struct, omit_defaults=True):
+class _StoredManifest(msgspec.Struct):
     format: int
     step: int
     token: str
     model_digest: str
     tensors: dict[str, TensorEntry]
-    assets: dict[str, bytes] = {}
 
 
-class Manifest(msgspec.Struct, frozen=True, dict=True, omit_defaults=True):
+class Manifest(msgspec.Struct, frozen=True, dict=True):
     """Identifies weights by their history (`version`) and by their content (`model_digest`)."""
 
     version: Version
     tensors: dict[str, TensorEntry]
-    assets: dict[str, bytes] = {}
-    """The config and tokenizer files in which the version differs from the job's model, by name.
-    Only the holder API (compat/holders/) sets and reads them. Being here, they reach every weight
-    server that gets the version."""
 
     @classmethod
     def of_image(cls, version: Version, image: Image, chunks: Iterable[Chunk]) -> Manifest:
@@ -219,8 +214,7 @@ class Manifest(msgspec.Struct, frozen=True, dict=True, omit_defaults=True):
     @cached_property
     def _canonical(self) -> bytes:
         step, history_id = self.version.step, self.version.history_id
-        content = self.model_digest, self.tensors, self.assets
-        stored = _StoredManifest(MANIFEST_FORMAT, step, history_id, *content)
+        stored = _StoredManifest(MANIFEST_FORMAT, step, history_id, self.model_digest, self.tensors)
         data = msgspec.json.encode(stored, order="sorted")
         if data.isascii() and b"\x7f" not in data:
             return data
@@ -262,7 +256,7 @@ def decode_manifest(data: bytes, path: Path | str, digest: str = "") -> Manifest
         raise WeightsInvalid(f"{path} is not a manifest: {e}") from None
     if stored.format != MANIFEST_FORMAT:
         raise WeightsInvalid(f"{path}: manifest format {stored.format} is not supported")
-    manifest = Manifest(Version(stored.step, stored.token), stored.tensors, stored.assets)
+    manifest = Manifest(Version(stored.step, stored.token), stored.tensors)
     if digest:  # the values of the cached properties
         vars(manifest).update(digest=digest, model_digest=stored.model_digest, _canonical=data)
     elif manifest.model_digest != stored.model_digest:

@@ -88,10 +88,6 @@ class PublishRequest(msgspec.Struct, kw_only=True, omit_defaults=True):
     uploads: list[tuple[Upload, list[int]]] = []
     """Each upload with the indices of the chunks that were written into it."""
 
-    layout_digest: str = ""
-    nbytes: int = 0
-    """In place of `manifest` and `uploads`: the image that was offered through the holder API."""
-
     writer: str = "trainer"
     wait_relays: Literal["first", "all"] = "first"
     """How many weight servers must hold the image before the answer. With "all", generation is
@@ -134,12 +130,3 @@ class CopyRequest(msgspec.Struct):
     writer: str
     deadline_s: Seconds
     attempt: str | None = None
-
-
-class Location(msgspec.Struct, omit_defaults=True):
-    """The answer of `GET /v1/weights`: the folder of a version. If that is in the memory of a
-    cluster's `node`, other hosts read it from the weight server at `url`."""
-
-    path: str
-    node: str = ""
-    url: str = ""

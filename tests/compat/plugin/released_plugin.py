@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from torchtitan_rl_ft.rollout.protocols import Prompt
+from torchtitan_rl_ft import Prompt
 from torchtitan_rl_ft.rollout.tasks import sorting
 
 

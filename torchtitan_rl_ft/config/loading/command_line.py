@@ -8,7 +8,6 @@ from typing import Any
 
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.origins import Origin, Source
-from torchtitan_rl_ft.config.schema.aliases import canonical, given_twice
 from torchtitan_rl_ft.config.schema.keys import Key, Schema
 from torchtitan_rl_ft.config.schema.retired import retired
 from torchtitan_rl_ft.config.schema.value_types import WrongValue
@@ -41,7 +40,6 @@ def split_overrides(schema: Schema, argv: Sequence[str]) -> tuple[list[Override]
     found: list[Override] = []
     rest: list[str] = []
     problems: list[str] = []
-    names: dict[str, list[str]] = {}
     at = 0
     while at < len(argv):
         token = argv[at]
@@ -59,9 +57,6 @@ def split_overrides(schema: Schema, argv: Sequence[str]) -> tuple[list[Override]
             continue
         at += used
         found.append(Override(key.path, value))
-        names.setdefault(key.path, []).append(_normal(name).replace(".no_", ".", 1))
-    twice = (given_twice(path, spellings) for path, spellings in names.items())
-    problems += [f"command line: {message}" for message in twice if message]
     if len({str(o.value) for o in found if o.path == "environment.tools" and o.value}) > 1:
         problems.append(
             "command line: --environment.tools is given twice; list the tools in one argument, as "
@@ -86,9 +81,6 @@ def find_key(schema: Schema, name: str) -> tuple[Key, bool]:
     path = _ALIASES.get(path, path)
     section, _, key = path.partition(".")
     section = _SECTION_ALIASES.get(section, section)
-    bare = key.removeprefix("no_")
-    if (first := canonical(f"{section}.{bare}")) != f"{section}.{bare}":
-        key = key.removesuffix(bare) + first.partition(".")[2]
     if message := retired(f"{section}.{key}"):
         raise ConfigError(message)
     known = schema.sections[section].keys if section in schema.sections else {}

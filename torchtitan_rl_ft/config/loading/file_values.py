@@ -6,7 +6,6 @@ from typing import Any
 
 from torchtitan_rl_ft.config.errors import ConfigError, near_miss
 from torchtitan_rl_ft.config.loading.toml_file import TomlFile
-from torchtitan_rl_ft.config.schema.aliases import canonical, given_twice
 from torchtitan_rl_ft.config.schema.keys import Schema, load_schema, tower_hint
 from torchtitan_rl_ft.config.schema.retired import retired
 from torchtitan_rl_ft.config.schema.value_types import WrongValue
@@ -46,20 +45,13 @@ def _section_values(
         return {}, [f"{place}: unknown section [{section}]{hint}"]
     values: dict[str, Any] = {}
     problems: list[str] = []
-    names: dict[str, list[str]] = {}
     for key, value in table.items():
         path = f"{section}.{key}"
         if message := retired(path):
             problems.append(f"{place}: {message}")
             continue
-        path = canonical(path)
-        name = path.partition(".")[2]
-        names.setdefault(path, []).append(f"{section}.{key}")
-        if twice := given_twice(path, names[path]):
-            problems.append(f"{place}: {twice}")
-            continue
         try:
-            values[name] = schema.find(path).type.accept(value)
+            values[key] = schema.find(path).type.accept(value)
         except ConfigError as e:
             problems.append(f"{place}: {e}")
         except WrongValue as e:

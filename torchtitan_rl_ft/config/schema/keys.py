@@ -9,7 +9,7 @@ import re
 import typing
 from collections.abc import Iterable
 from dataclasses import dataclass
-from functools import cache, cached_property
+from functools import cache
 from importlib.metadata import entry_points
 from pathlib import Path
 from typing import Any, TypeVar
@@ -18,7 +18,6 @@ import msgspec
 
 from torchtitan_rl_ft.config.errors import ConfigError, near_miss
 from torchtitan_rl_ft.config.markers import (
-    Alias,
     Automatic,
     Computed,
     Flag,
@@ -118,11 +117,6 @@ class Schema:
         for section in self.sections.values():
             yield from section.keys.values()
 
-    @cached_property
-    def aliases(self) -> dict[str, str]:
-        """Maps "section.alias" to "section.key"."""
-        return {f"{key.section}.{alias.name}": key.path for key, alias in self.markers(Alias)}
-
     def marked(self, flag: Flag) -> list[str]:
         """The "section.key" of each key that has `flag`."""
         return [key.path for key in self.all_keys() if flag in key.markers]
@@ -161,7 +155,7 @@ def load_schema() -> Schema:
 
 
 def _check_markers(schema: Schema) -> None:
-    """Raises ConfigError if a marker names an unknown key, hides one, or has a wrong value."""
+    """Raises ConfigError if a marker names an unknown key, or has a wrong value."""
     for key, marker in schema.markers(Marker):
         try:
             if isinstance(marker, Supplied) and not isinstance(marker.value, Computed):
@@ -170,8 +164,6 @@ def _check_markers(schema: Schema) -> None:
                 schema.find(marker.condition.cause)
             elif isinstance(marker, Needs):
                 schema.find(marker.path)
-            elif isinstance(marker, Alias) and marker.name in schema.sections[key.section].keys:
-                raise ConfigError(f"its alias {marker.name} is the name of a key")
         except (ConfigError, WrongValue) as e:
             raise ConfigError(f"the declaration of {key.path}: {e}") from None
 

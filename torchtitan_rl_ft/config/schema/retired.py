@@ -60,6 +60,8 @@ DELETED = {
     "rl.max_reward_failures": (
         'remove it. If the model makes your code fail, set environment.error_reward = "lowest"'
     ),
+    "recovery.autoresume": "write recovery.adlr_autoresume",
+    "recovery.autoresume_interval": "write recovery.adlr_autoresume_interval",
 }
 """This package's own keys that are gone."""
 

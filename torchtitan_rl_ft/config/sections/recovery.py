@@ -12,7 +12,6 @@ from torchtitan_rl_ft.config.markers import (
     MUTABLE,
     PER_START,
     SELECTS_OPTIMIZER,
-    Alias,
     Automatic,
     Case,
     Computed,
@@ -137,10 +136,10 @@ class RecoverySection:
     """How long the end of a job waits for its last upload to checkpoint.mirror. If you do not set
     it, only the time since the upload last advanced counts."""
 
-    adlr_autoresume: Annotated[bool, Alias("autoresume")] = False
+    adlr_autoresume: bool = False
     """Check periodically for autoresume_file. If it exists, save and exit with code 75."""
 
-    adlr_autoresume_interval: Annotated[PositiveInt, Alias("autoresume_interval")] = 1000
+    adlr_autoresume_interval: PositiveInt = 1000
     """Steps between checks for autoresume_file."""
 
     autoresume_file: Annotated[str, Needs("recovery.adlr_autoresume")] = ""

@@ -28,7 +28,6 @@ from torchtitan_rl_ft.files import finish_replacing
 from torchtitan_rl_ft.journal.export_duty import ExportDuty, Unfinished
 from torchtitan_rl_ft.journal.messages import ExportOrder, ExportResult
 from torchtitan_rl_ft.liveness.progress import SYNC_BYTES, SyncingWriter
-from torchtitan_rl_ft.rollout.evaluation.served_export import export_served
 from torchtitan_rl_ft.rollout.serving_client import ServedPolicy
 from torchtitan_rl_ft.storage.listing import glob
 from torchtitan_rl_ft.storage.pause import patiently
@@ -81,12 +80,6 @@ class PolicyExporter:
                 raise ExportError(f"cannot export to {target}: {e}") from e
             if end is None:
                 return
-            if end is Unfinished.OWN_TRAINER and adapter:
-                raise ExportError(f"cannot export the adapter of step {step}: no trainer writes it")
-            # A user's own training program does not write exports on request, so export the weights
-            # that it has published to serving.
-            if end is Unfinished.OWN_TRAINER:
-                return await export_served(self._job, policy.version, target, record)
             if end is Unfinished.NOT_TAKEN:
                 raise ExportError(
                     f"cannot export step {step}: no trainer group with its weights came within "

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from torchtitan_rl_ft.data.shuffle import ShuffledVisits
-from torchtitan_rl_ft.rollout.protocols import PluginContext, Prompt, Response
+from torchtitan_rl_ft.plugins.protocols import PluginContext, Prompt, Response
 
 END_OF_PROMPT = ">"
 DIGITS = 2

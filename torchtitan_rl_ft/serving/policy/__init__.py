@@ -16,6 +16,6 @@
 After a job's first publish, a trainer can get the number before the verification, and continue. If
 that verification fails, or all copies are lost, serving asks the trainer to publish again.
 
-server_sets.py decides which weight servers exist. compat/holders/ serves users' own holders.
+server_sets.py decides which weight servers exist.
 frozen.py sets the target of an engine group that keeps its own checkpoint.
 """

@@ -152,8 +152,7 @@ class _IncomingUploads:
 
     @property
     def path(self) -> str:
-        location = self._servers.locate(self._manifest.version)
-        return location.path if location is not None else ""
+        return self._servers.locate(self._manifest.version)
 
     async def _in_time(self, work: Awaitable[list[Proof]]) -> list[Proof]:
         """Await a weight server's `work`. Raise PublishLate if it fails or takes too long."""

@@ -36,7 +36,7 @@ from torchtitan_rl_ft.serving.policy.weight_servers import WeightServers
 from torchtitan_rl_ft.version import Version
 from torchtitan_rl_ft.weights.image import Image
 from torchtitan_rl_ft.weights.manifest import Manifest, WeightsInvalid
-from torchtitan_rl_ft.weights.messages import Location, Published, PublishRequest
+from torchtitan_rl_ft.weights.messages import Published, PublishRequest
 from torchtitan_rl_ft.weights.proof import EngineLayout, PendingProof, Proof
 from torchtitan_rl_ft.weights.server.client import ServerError
 from torchtitan_rl_ft.weights.transports.base import NumberedVersion, WeightsLost
@@ -99,20 +99,6 @@ class PublishedVersions:
         """The dtype that all engines of the policy share, or None if none is known."""
         external = bool(self._shared.rollout.external_urls)
         return common_dtype((layout.dtype for layout in self._layouts()), external=external)
-
-    def locate(self, version: Version) -> Location | None:
-        """Return where the weights of `version` can be read, on disk or in a weight server.
-
-        Return None if it is the newest version and no weight server holds it at the moment. Raise
-        WeightsLost if any other version cannot be found.
-        """
-        numbered = self._store.find(version)
-        if numbered is not None and numbered.path:
-            return Location(numbered.path)
-        found = self._servers.locate(version) if self._servers is not None else None
-        if found is None and (numbered is None or numbered != self._store.newest):
-            raise WeightsLost(f"serving no longer has the weights of step {version.step}")
-        return found
 
     def _in_use(self) -> list[str]:
         """Return the manifest digests of the current version and of those that engines are loading,

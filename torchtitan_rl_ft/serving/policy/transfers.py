@@ -298,7 +298,6 @@ class Transfers:
             transfer.sender.client.url,
             transfer.source_id,
             drop,
-            transfer.sender.name,
             patient=False,
         )
         nbytes = transfer.manifest.nbytes

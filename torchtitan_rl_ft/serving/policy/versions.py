@@ -37,8 +37,6 @@ class _StoredVersion(msgspec.Struct):
     token: str
     path: str
     manifest_digest: str
-    layout_digest: str = ""
-    nbytes: int = 0
 
 
 class _Stored(msgspec.Struct):
@@ -72,8 +70,6 @@ class VersionStore:
                 version=Version(v.step, v.token),
                 path=v.path,
                 manifest_digest=v.manifest_digest,
-                layout_digest=v.layout_digest,
-                nbytes=v.nbytes,
             )
             for v in stored.releases
         ]
@@ -101,9 +97,6 @@ class VersionStore:
         `path` is the folder of its weights, or empty if they are in the weight servers' memory.
         """
         numbered = NumberedVersion(self.next, manifest.version, path, manifest.digest)
-        if not path:
-            image = manifest.image
-            numbered = replace(numbered, layout_digest=image.layout_digest, nbytes=image.nbytes)
         self.next += 1
         self._recent.append(numbered)
         self._write()
@@ -154,13 +147,7 @@ class VersionStore:
     def _write(self) -> None:
         versions = [
             _StoredVersion(
-                v.number,
-                v.version.step,
-                v.version.history_id,
-                v.path,
-                v.manifest_digest,
-                v.layout_digest,
-                v.nbytes,
+                v.number, v.version.step, v.version.history_id, v.path, v.manifest_digest
             )
             for v in self._recent
         ]

@@ -31,7 +31,7 @@ from torchtitan_rl_ft.weights.server.leftovers import LINKS, user_memory
 from torchtitan_rl_ft.weights.server.messages import Copy, Describe, Description, Ping, Request
 
 NAME_PREFIX = "relay-"
-"""The released name, in events, logs and fault plans."""
+"""Its name in events, logs and fault plans."""
 
 START_LIMIT_S = 120.0
 """A new process first hashes the copies that it takes over, so this is scaled by their size."""
@@ -292,20 +292,19 @@ class WeightServer(Sidecar):
         }
 
     def describe(self) -> dict[str, Any]:
-        """The entry in `GET /v1/holders`. Digests identify copies, so they cannot conflict."""
+        """The entry in `GET /v1/holders`."""
         held = [
             {
                 **copy.version.to_json(),
                 "whole": copy.complete,
                 "nbytes": copy.nbytes,
-                "conflict": False,
                 "path": copy.path,
             }
             for copy in self.copies.values()
         ]
         silent_s = round(clock.now() - self.answered_s, 3)
-        where = {"kind": "relay", "host": self.node or socket.gethostname()}
-        return {**self.to_json(), **where, "silent_s": silent_s, "held": held}
+        host = self.node or socket.gethostname()
+        return {**self.to_json(), "host": host, "silent_s": silent_s, "held": held}
 
 
 async def _fail_at(down: asyncio.Event) -> NoReturn:

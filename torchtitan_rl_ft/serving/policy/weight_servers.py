@@ -15,7 +15,6 @@ import asyncio
 import contextlib
 import math
 import shutil
-from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
@@ -33,13 +32,12 @@ from torchtitan_rl_ft.weights.limits import scaled_s
 from torchtitan_rl_ft.weights.manifest import Manifest
 from torchtitan_rl_ft.weights.messages import (
     CopyRequest,
-    Location,
     PublishRequest,
     ReserveRequest,
     Upload,
 )
 from torchtitan_rl_ft.weights.proof import EngineLayout, Proof, plain_layouts, proofs_of
-from torchtitan_rl_ft.weights.server.client import ServerClient, ServerError
+from torchtitan_rl_ft.weights.server.client import ServerError
 from torchtitan_rl_ft.weights.server.leftovers import LINKS, link, remove_leftovers
 from torchtitan_rl_ft.weights.server.messages import Commit, Committed, Copy, Free, Reserve, Verify
 from torchtitan_rl_ft.weights.transports.base import (
@@ -78,13 +76,7 @@ class WeightServers:
         self.in_use: Callable[[], Iterable[str]] = tuple
         """Returns the manifest digests of versions that engines use, which must stay in memory."""
 
-        self.recent: deque[Version] = deque(maxlen=16)
-        """The latest published versions. The routes in compat/holders/ use them to tell a
-        superseded version from an unknown one."""
-
-        self._http = shared.http
         self._publishing: list[Manifest] = []
-        self._kept: list[Manifest] = []
         self._spreading: set[str] = set()
         """The digests of the versions that are being published and may already be transferred."""
 
@@ -118,9 +110,6 @@ class WeightServers:
         """Return the weight server of each host on which the engine in `slot` runs."""
         return self._set.of_engine(slot)
 
-    def client(self, url: str) -> ServerClient:
-        return ServerClient(self._http, url, self.setup.secret)
-
     def retry_parked(self) -> None:
         """Restart at once the servers that were parked after repeated failures."""
         for server in self.all:
@@ -150,7 +139,7 @@ class WeightServers:
     def needed(self) -> set[str]:
         """Return the manifest digests of all versions that no server may drop from memory now."""
         moving = (transfer.manifest for transfer in self._transfers.sending.values())
-        manifests = (*self.wanted(), *self._kept, *self._publishing, *moving)
+        manifests = (*self.wanted(), *self._publishing, *moving)
         return {*self.in_use(), *(manifest.digest for manifest in manifests)}
 
     @contextlib.contextmanager
@@ -161,7 +150,6 @@ class WeightServers:
         wrote. Before that, a node could be sent chunks that its own ranks have already written.
         """
         self._publishing.append(manifest)
-        self.recent.append(manifest.version)
         try:
             yield
         finally:
@@ -170,18 +158,6 @@ class WeightServers:
                 self._spreading.discard(manifest.digest)
             self._verifying.discard(manifest.digest)
             self._changes.notify()
-
-    @contextlib.contextmanager
-    def keeping(self, manifest: Manifest) -> Iterator[None]:
-        """Keep a version's copies in memory during the block, although its publish has not begun.
-
-        compat/holders/offered.py needs this while it collects a version from the user's processes.
-        """
-        self._kept.append(manifest)
-        try:
-            yield
-        finally:
-            self._kept.remove(manifest)
 
     def hold_back_uploads(self, manifest: Manifest) -> None:
         """Make `reserve` wait until the `publishing` block of this version ends.
@@ -389,17 +365,16 @@ class WeightServers:
         """Return the names of the servers that have a complete copy of this version."""
         return [server.name for server in self.all if server.holds(digest)]
 
-    def locate(self, version: Version) -> Location | None:
-        """Return the location of a complete copy of `version`, or None if there is none.
+    def locate(self, version: Version) -> str:
+        """Return the folder of a complete copy of `version`, or "" if there is none.
 
         Servers that answer their pings are preferred.
         """
         for server in sorted(self.all, key=lambda server: not server.responsive):
             for copy in reversed(server.copies.values()):
                 if copy.complete and copy.version == version and server.client is not None:
-                    url = server.client.url if server.node else ""
-                    return Location(copy.path, server.node, url)
-        return None
+                    return copy.path
+        return ""
 
     async def wait_for_all(self, digest: str, deadline_s: float) -> None:
         """Wait until every server with engines holds the version, for at most `deadline_s` seconds.
@@ -422,7 +397,6 @@ class WeightServers:
         wanted = [
             {
                 **manifest.version.to_json(),
-                "layout_digest": manifest.image.layout_digest,
                 "nbytes": manifest.image.nbytes,
                 "relays": self.holders(manifest.digest),
             }
@@ -445,7 +419,7 @@ async def _commit(
     `layouts`. With no `chunks`, the server also verifies the copy.
     """
     plain = [(x.dtype, x.ranks, x.hash.__name__) for x in plain_layouts(layouts)]
-    commit = Commit(id, manifest, chunks, plain, verify_once=True)
+    commit = Commit(id, manifest, chunks, plain)
     limit_s = scaled_s(WORK_LIMIT_S, manifest.nbytes)
     return await server.call_across_restarts(lambda: commit, Committed, limit_s)
 

@@ -60,18 +60,15 @@ class Announcer:
     def engine_dtype(self) -> str | None:
         """Ask serving for the dtype of its engines, so that the trainer can cast the weights to it.
 
-        Return None if the engines have no common dtype. Also return None if serving was started by
-        an earlier release, which accepts only the dtype of its first version.
+        Return None if the engines have no common dtype.
         """
         deadline_s = SERVING_DEADLINE_S + ANSWER_S
-        status = self._ask(
-            lambda: self._serving.get(STATUS_ROUTE, deadline_s=deadline_s), optional=True
-        )
-        return (status or {}).get("dtype")
+        status = self._ask(lambda: self._serving.get(STATUS_ROUTE, deadline_s=deadline_s))
+        return status.get("dtype")
 
     def reserve(
         self, step: int, nbytes: int, ranks: Sequence[tuple[int, str]], *, copy: bool = False
-    ) -> list[Upload] | None:
+    ) -> list[Upload]:
         """Ask serving for shared memory for the weights of `step`, and return one upload per rank.
 
         Args:
@@ -81,14 +78,13 @@ class Announcer:
                 group publishes the version.
 
         Returns:
-            The uploads. The list is empty if serving declines a copy. The result is None if serving
-                was started by an earlier release, which lacks the route.
+            The uploads. The list is empty if serving declines a copy.
         """
         nodes, hosts = map(list, zip(*ranks, strict=True))
         deadline_s = scaled_s(SERVING_DEADLINE_S, nbytes)
         kind = ReserveCopy if copy else ReserveRequest
         request = kind(step, nbytes, nodes, deadline_s, self._job_id, hosts)
-        return self._call(request, deadline_s, optional=True)
+        return self._call(request, deadline_s)
 
     def announce_copy(self, upload: Upload, manifest: Manifest, writer: str) -> None:
         """Tell serving that `upload` holds a copy of a version that another group publishes."""
@@ -111,14 +107,11 @@ class Announcer:
         )
         return self._call(request, request.deadline_s).version
 
-    def _call(self, request: Request[Answer], deadline_s: float, optional: bool = False) -> Answer:
-        return self._ask(lambda: call(self._serving, request, deadline_s + ANSWER_S), optional)
+    def _call(self, request: Request[Answer], deadline_s: float) -> Answer:
+        return self._ask(lambda: call(self._serving, request, deadline_s + ANSWER_S))
 
-    def _ask(self, send: Callable[[], Any], optional: bool) -> Any:
-        """Run `send` on rank 0, and return its answer on all ranks.
-
-        If the route is `optional` and serving does not have it, return None.
-        """
+    def _ask(self, send: Callable[[], Any]) -> Any:
+        """Run `send` on rank 0, and return its answer on all ranks."""
 
         def send_once() -> tuple[Any, str | None]:
             try:
@@ -128,8 +121,6 @@ class Announcer:
             except RoleRefused as e:
                 if e.status == HTTPStatus.SERVICE_UNAVAILABLE:
                     return None, str(e)
-                if optional and e.status == HTTPStatus.NOT_FOUND:
-                    return None, None
                 raise
 
         def after_poll() -> None:

@@ -187,16 +187,13 @@ class PolicyPublisher:
         return getattr(torch, narrowed(trained, self.engine_dtype())) if trained else None
 
     def _write(self, version: Version, on_progress: Callable[[], None]) -> dict[str, Any]:
-        """Write the version, and return the keyword arguments for `Announcer.announce`.
-
-        It goes to disk if that is the transport, or if serving offers no shared memory.
-        """
+        """Write the version, and return the keyword arguments for `Announcer.announce`."""
         dtype, tensors = self._dtype(), self._weights.tensors()
         factors = self._lora.factors() if self._lora is not None else None
         merge = _merging(factors, dtype) if factors else None
-        in_memory = self._settings.transport == "nixl"
-        fields = self._upload(version, tensors, dtype, merge) if in_memory else None
-        if fields is None:
+        if self._settings.transport == "nixl":
+            fields = self._upload(version, tensors, dtype, merge)
+        else:
             fields = self._write_folder(version, tensors, dtype, merge)
         if factors and self._settings.keeps_adapters:
             ask_slowly(self._link, lambda: self._store_adapter(version, factors), on_progress)
@@ -215,13 +212,11 @@ class PolicyPublisher:
 
     def _upload(
         self, version: Version, tensors: Tensors, dtype: torch.dtype | None, merge: Merge | None
-    ) -> dict[str, Any] | None:
+    ) -> dict[str, Any]:
         """Write the version into the weight servers' shared memory, and return the arguments for
-        `Announcer.announce`. Return None if serving offers no such memory."""
+        `Announcer.announce`."""
         nbytes = self._uploader.plan(tensors, dtype).image.nbytes
         uploads = self._announcer.reserve(version.step, nbytes, self._ranks)
-        if not uploads:
-            return None
         manifest, written = self._uploader.write(tensors, version, uploads, dtype, merge)
         return {
             "nbytes": nbytes,

@@ -10,20 +10,20 @@ import sys
 import aiohttp
 import msgspec
 
-from torchtitan_rl_ft.compat.holders.app import HolderApp
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.liveness import clock, pulse
 from torchtitan_rl_ft.rpc import server
 from torchtitan_rl_ft.run_folder import SECRET_ENV
 from torchtitan_rl_ft.storage import pause
 from torchtitan_rl_ft.weights.server.agent import NixlError, NixlUnavailable
+from torchtitan_rl_ft.weights.server.app import WeightServerApp
 from torchtitan_rl_ft.weights.server.launch import ServerSettings
 
 
 async def serve(settings: ServerSettings, secret: str) -> None:
     """Run until killed. The server needs no clean shutdown: its state is its folder."""
     async with aiohttp.ClientSession() as http:
-        app = server.make_app(secret, HolderApp(settings, secret, http).routes())
+        app = server.make_app(secret, WeightServerApp(settings, secret, http).routes())
         url, _ = await server.start(app, settings.weights.host, settings.port)
         logging.info("weight server %s listens at %s", settings.name, url)
         await asyncio.Event().wait()

@@ -15,11 +15,10 @@ import msgspec
 from aiohttp import web
 
 from torchtitan_rl_ft.concurrency.tasks import in_background
-from torchtitan_rl_ft.liveness import clock
 from torchtitan_rl_ft.rpc.server import RequestError
 from torchtitan_rl_ft.weights.engine_hashes import ENGINE_HASHES
 from torchtitan_rl_ft.weights.image import WEIGHTS_FILE
-from torchtitan_rl_ft.weights.manifest import MANIFEST_FILE, Manifest
+from torchtitan_rl_ft.weights.manifest import Manifest
 from torchtitan_rl_ft.weights.proof import EngineLayout, derive_proof
 from torchtitan_rl_ft.weights.server import agent
 from torchtitan_rl_ft.weights.server import messages as m
@@ -32,14 +31,10 @@ from torchtitan_rl_ft.weights.server.store import Buffer, Store, UnknownBuffer
 
 
 class WeightServerApp:
-    """A server without peers loads NIXL only for its first transfer.
-
-    Raises NixlUnavailable, NixlError, OSError.
-    """
+    """A server without peers does not load NIXL. Raises NixlUnavailable, NixlError, OSError."""
 
     def __init__(self, settings: ServerSettings, secret: str, http: aiohttp.ClientSession) -> None:
         self._secret, self._http, weights = secret, http, settings.weights
-        self._settings = settings
         self._store = Store(Path(settings.folder), Path(settings.model), settings.owner)
         self._manifests = Manifests(self._store)
         self._handlers: dict[Any, Callable[[Any], Awaitable[Any]]] = {
@@ -67,31 +62,20 @@ class WeightServerApp:
             self._sender.prepare()
 
     def routes(self) -> list[web.RouteDef]:
-        kinds = {kind.route: kind for kind in self._handlers}
-        posts = [web.post(route, functools.partial(self._handle, k)) for route, k in kinds.items()]
-        posts.append(web.post(m.MANIFEST_ROUTE, self.add_manifest))
-        return [*posts, web.get(m.FILE_ROUTE, self.read_file)]
+        posts = [web.post(k.route, functools.partial(self._handle, k)) for k in self._handlers]
+        return [*posts, web.post(m.MANIFEST_ROUTE, self.add_manifest)]
 
     async def add_manifest(self, request: web.Request) -> web.Response:
         await self._manifests.add(request.match_info["digest"], await request.read())
         return web.json_response({})
 
-    async def read_file(self, request: web.Request) -> web.FileResponse:
-        buffer, name = self._store[request.match_info["id"]], request.match_info["name"]
-        if name not in (MANIFEST_FILE, WEIGHTS_FILE):
-            raise RequestError(404, f"only {MANIFEST_FILE} and {WEIGHTS_FILE} can be read")
-        return web.FileResponse(buffer.folder / name)
-
-    def _decode(self, kind: Any, body: bytes) -> Any:
-        return msgspec.json.decode(body, type=kind)
-
     async def _handle(self, kind: Any, request: web.Request) -> web.Response:
         try:
             if len(body := await request.read()) > m.LARGE_BYTES:
-                message = await asyncio.to_thread(self._decode, kind, body)
+                message = await asyncio.to_thread(msgspec.json.decode, body, type=kind)
             else:
-                message = self._decode(kind, body)
-            answer = await self._handlers[type(message)](message)
+                message = msgspec.json.decode(body, type=kind)
+            answer = await self._handlers[kind](message)
         except msgspec.DecodeError as e:
             raise RequestError(400, f"invalid request: {e}") from e
         except agent.NixlError as e:
@@ -100,8 +84,7 @@ class WeightServerApp:
             raise RequestError(503, str(e)) from e
         except OSError as e:
             raise RequestError(507 if e.errno == errno.ENOSPC else 500, str(e)) from e
-        body = m.encode_answer(answer, packed=m.PACKED_HEADER in request.headers)
-        return web.Response(body=body, content_type="application/json")
+        return web.Response(body=m.encode_answer(answer), content_type="application/json")
 
     async def ping(self, _: m.Ping) -> dict[str, Any]:
         self._store.check_folder()
@@ -146,8 +129,7 @@ class WeightServerApp:
         image = buffer.memory.data
         checksums = [derive_proof(buffer.folder, manifest, x, image).exact for x in layouts]
         # Verified last, so that the checksums cannot be those of damaged bytes.
-        again = any(checksums) or not request.verify_once
-        damage = "" if request.chunks else self._store.verify(buffer, again)
+        damage = "" if request.chunks else self._store.verify(buffer, again=any(checksums))
         return m.Committed(buffer.describe(damage), checksums)
 
     async def verify(self, request: m.Verify) -> m.Copy:
@@ -170,31 +152,24 @@ class WeightServerApp:
             return store.commit(id, manifest, ())
 
         async with self._receiving:
-            began_s = clock.real()
             buffer = await asyncio.to_thread(prepare)
             await self._release_removed()
-            await asyncio.to_thread(store.allocate, buffer)
+            if no_memory := await asyncio.to_thread(store.allocate, buffer):
+                return buffer.describe(no_memory)
             # A chunk that it holds is not verified again, so no sender may overwrite it.
             request.chunks = (request.wanted - buffer.chunks).hex()
-            if buffer.no_memory:
-                return buffer.describe(buffer.no_memory)
             received = await self._receiver.receive(request, manifest, buffer.memory, sender)
-            buffer.transfer_s += clock.real() - began_s
-            buffer.bytes_from[request.sender] += manifest.bytes_in(received.chunks)
             await asyncio.to_thread(store.commit, buffer.id, manifest, received.chunks, True)
             return buffer.describe(received.problem)
-
-    def _require_nixl(self, theirs: str) -> None:
-        if theirs != self._nixl:
-            problem = f"the receiver has {theirs} and the sender {self._nixl or 'no NIXL'}"
-            raise RequestError(412, f"{problem}: install the same version on every node")
 
     async def register(self, request: m.Register) -> bool:
         buffer = self._store[request.id]
         return await self._sender.register(buffer.memory, buffer.ranges(), request.wait_s)
 
     async def send(self, request: m.Send) -> dict[str, Any]:
-        self._require_nixl(request.nixl)
+        if request.nixl != self._nixl:
+            problem = f"the receiver has {request.nixl} and the sender {self._nixl or 'no NIXL'}"
+            raise RequestError(412, f"{problem}: install the same version on every node")
         buffer = self._store[request.id]
         if buffer.manifest is None or buffer.manifest.digest != request.digest:
             raise UnknownBuffer(f"buffer {request.id} holds other weights")

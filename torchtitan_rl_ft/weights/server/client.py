@@ -25,7 +25,7 @@ class ServerError(Exception):
 class ServerClient:
     def __init__(self, http: aiohttp.ClientSession, url: str, secret: str) -> None:
         self._http, self.url = http, url
-        self._headers = {"Authorization": f"Bearer {secret}", m.PACKED_HEADER: "1"}
+        self._headers = {"Authorization": f"Bearer {secret}"}
 
     async def call(self, request: m.Request, answer: type[T], timeout_s: float) -> T:
         """Sends the request's manifest only if the server lacks it. Does not retry after a failure.
@@ -46,19 +46,9 @@ class ServerClient:
         route = m.MANIFEST_ROUTE.format(digest=manifest.digest)
         await self._post(route, manifest.to_bytes(), dict, timeout_s)
 
-    async def get(self, route: str, answer: type[T], timeout_s: float) -> T:
-        """`route` includes the query. Raises ServerError."""
-        return await self._ask("GET", route, None, answer, timeout_s)
-
     async def _post(self, route: str, data: bytes, answer: type[T], timeout_s: float) -> T:
-        return await self._ask("POST", route, data, answer, timeout_s)
-
-    async def _ask(
-        self, method: str, route: str, data: bytes | None, answer: type[T], timeout_s: float
-    ) -> T:
         try:
-            async with self._http.request(
-                method,
+            async with self._http.post(
                 self.url + route,
                 data=data,
                 headers=self._headers,

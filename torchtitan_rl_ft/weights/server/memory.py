@@ -30,8 +30,7 @@ def stored_bytes(folder: Path) -> int:
     nbytes = 0
     with contextlib.suppress(OSError):
         for file in folder.glob(f"*/{WEIGHTS_FILE}"):
-            if not file.parent.is_symlink():
-                nbytes += file.stat().st_size
+            nbytes += file.stat().st_size
     return nbytes
 
 

@@ -1,9 +1,8 @@
 """The messages of a weight server. Each request type names its route and its answer.
 
-Two things grow with the model, so each has a short form. A request may name a manifest by its
-digest, once that was posted to `MANIFEST_ROUTE`. And with `PACKED_HEADER`, the chunks of a
-`Copy` are a bit mask in hexadecimal digits instead of a list, as those of a `Receive` may be. The
-short forms are internal.
+Two things grow with the model, so each has a short form. A request names a manifest by its digest,
+once that was posted to `MANIFEST_ROUTE`. And the chunks of a `Copy` are a bit mask in hexadecimal
+digits, as those of a `Receive` may be.
 """
 
 from __future__ import annotations
@@ -12,7 +11,6 @@ from typing import Annotated, Any, ClassVar, TypeVar
 
 import msgspec
 
-from torchtitan_rl_ft.compat.holders.messages import Fetch, ListPieces, Push
 from torchtitan_rl_ft.version import Version
 from torchtitan_rl_ft.weights.chunk_set import ChunkSet
 from torchtitan_rl_ft.weights.manifest import Manifest
@@ -23,10 +21,6 @@ MISMATCH = "differs from its checksum"
 REGISTERING = "the sender is still registering its buffer"
 """The `Copy.problem` of a `Receive` that was not `patient`. Nothing has failed."""
 
-FILE_ROUTE = "/v1/buffers/{id}/{name}"
-"""GET the manifest or the weights file of a buffer. The reader has to verify the bytes: the buffer
-may be recycled meanwhile."""
-
 MANIFEST_ROUTE = "/v1/manifests/{digest}"
 """POST a `manifest.json`. Answered with `{}` once it is parsed."""
 
@@ -36,8 +30,6 @@ UNKNOWN_MANIFEST = 428
 SENDER_REGISTERS = 423
 """The status of a `Send` that would have to wait for a buffer's registration or deregistration.
 Nothing was written, and nothing will be."""
-
-PACKED_HEADER = "X-Packed-Chunks"
 
 LARGE_BYTES = 1 << 20
 """A larger message is decoded in a thread."""
@@ -99,8 +91,8 @@ class Free(msgspec.Struct):
 
 class Commit(msgspec.Struct):
     """Record that buffer `id` holds `chunks`. Idempotent. Answered with `Committed`; 404 if the
-    upload was abandoned. Without `chunks` the copy was not just hashed by its writers, so it is
-    verified again."""
+    upload was abandoned. Without `chunks` the copy was not just hashed by its writers, so the
+    server hashes what it has not verified yet, or everything if it derives checksums from it."""
 
     route: ClassVar[str] = "/v1/commit"
     id: str
@@ -108,10 +100,6 @@ class Commit(msgspec.Struct):
     chunks: list[int]
     layouts: list[tuple[str, int, str]] = []
     """The dtype, rank count and hash function of each kind of engine."""
-
-    verify_once: bool = False
-    """Do not hash the chunks again that this server has verified, as it does with all that it
-    receives. This has no effect if checksums are derived from the copy."""
 
 
 class Committed(msgspec.Struct):
@@ -143,10 +131,7 @@ class Receive(msgspec.Struct):
     chunks: list[int] | Annotated[str, msgspec.Meta(pattern="^[0-9a-f]+$")]
     sender_url: str
     sender_id: str
-    """Empty if the sender is a user's holder, which is asked with `Push` instead of `Send`."""
-
     drop: list[str] = []
-    sender: str = ""
     patient: bool = True
     """Whether to wait for the sender to register its buffer, rather than answer `REGISTERING`."""
 
@@ -179,31 +164,13 @@ class Send(msgspec.Struct):
     agent: bytes
     address: int
     nixl: str
-    stall_timeout_s: float | None = None
-    """None: the sender's `weights.stall_timeout_s`."""
 
 
-Request = (
-    Ping
-    | Describe
-    | Reserve
-    | Free
-    | Commit
-    | Verify
-    | Receive
-    | Register
-    | Send
-    | Fetch
-    | ListPieces
-    | Push
-)
+Request = Ping | Describe | Reserve | Free | Commit | Verify | Receive | Register | Send
 
 
-def encode_answer(answer: Any, packed: bool) -> bytes:
-    def encode_chunks(chunks: ChunkSet) -> str | list[int]:
-        return chunks.hex() if packed else list(chunks)
-
-    return msgspec.json.encode(answer, enc_hook=encode_chunks)
+def encode_answer(answer: Any) -> bytes:
+    return msgspec.json.encode(answer, enc_hook=ChunkSet.hex)
 
 
 def decode_answer(body: bytes, kind: type[T]) -> T:

@@ -20,7 +20,6 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
 from http import HTTPStatus
 
-from torchtitan_rl_ft.compat.holders.messages import Push
 from torchtitan_rl_ft.config.sections.weights import WeightsSection
 from torchtitan_rl_ft.liveness import clock
 from torchtitan_rl_ft.weights.chunk_set import ChunkSet
@@ -92,11 +91,6 @@ class Receiver:
         Once it has passed, `check_progress` reports a hang."""
 
         self._hashers = ThreadPoolExecutor(HASH_THREADS, thread_name_prefix="hash")
-        self.counts = {"done": 0, "failed": 0, "abandoned": 0}
-
-    @property
-    def has_agent(self) -> bool:
-        return bool(self._windows)
 
     def check_progress(self) -> None:
         """Raise TimeoutError if the registration of a buffer with NIXL has hung.
@@ -150,11 +144,12 @@ class Receiver:
         )
         # The sender has not been told where to write, so its access need not be revoked.
         if problem or not pieces:
-            if problem not in ("", REGISTERING):
-                self.counts["failed"] += 1
             return Received(ChunkSet(), problem)
         ranges = [(note, p[min(p)].start, p[max(p)].end) for note, p in pieces.items()]
-        send = self._send_request(request, manifest, ranges, self._windows[memory])
+        window = self._windows[memory]
+        send = Send(
+            request.sender_id, manifest.digest, ranges, window.metadata, window.address, self._nixl
+        )
         sent = asyncio.create_task(self._send(send, sender))
         answered = threading.Event()
         sent.add_done_callback(lambda _: answered.set())
@@ -168,7 +163,7 @@ class Receiver:
             self._fit_pieces(manifest.bytes_in(received.chunks), clock.real() - began_s)
         return received
 
-    async def _send(self, send: Send | Push, sender: ServerClient) -> bool:
+    async def _send(self, send: Send, sender: ServerClient) -> bool:
         """Ask the sender to write the pieces, and return True once it has written them all.
 
         Return False if it refuses because it has begun another registration; it has then written
@@ -177,7 +172,7 @@ class Receiver:
         try:
             await sender.call(send, dict, self._weights.fetch_timeout_s)
         except ServerError as e:
-            if isinstance(send, Send) and e.status == SENDER_REGISTERS:
+            if e.status == SENDER_REGISTERS:
                 return False
             raise
         return True
@@ -223,14 +218,13 @@ class Receiver:
         stall_s = self._weights.stall_timeout_s
         register = Register(request.sender_id, wait_s=stall_s / 5)
         try:
-            while request.sender_id and not await sender.call(register, bool, stall_s):
+            while not await sender.call(register, bool, stall_s):
                 if not request.patient:
                     return REGISTERING
                 if deadline.expired():
                     return f"the sender has not registered its buffer in {deadline.limit_s:g} s"
         except ServerError as e:
-            # A 404 can mean that the sender is an earlier release without this route, so go on. If
-            # it means that the sender's buffer is gone, the `Send` request will report that.
+            # If the sender's buffer is gone, only a transfer fails: `Send` will report it.
             return "" if e.status == HTTPStatus.NOT_FOUND else str(e)
         return ""
 
@@ -254,25 +248,6 @@ class Receiver:
         if timeouts >= 1:
             bytes_per_timeout = nbytes / timeouts
             self._piece_bytes = min(self._piece_bytes, int(bytes_per_timeout / PIECES_PER_STALL))
-
-    def _send_request(
-        self,
-        request: Receive,
-        manifest: Manifest,
-        pieces: list[tuple[str, int, int]],
-        window: Window,
-    ) -> Send | Push:
-        """Build the request that makes the sender write `pieces` into `window`.
-
-        Another weight server gets a `Send`. A sender that a user runs through the older holder API
-        (compat/holders/) has no buffer id, and gets a `Push`.
-        """
-        target = window.metadata, window.address
-        if request.sender_id:
-            return Send(request.sender_id, manifest.digest, pieces, *target, self._nixl)
-        version, image, ranges = manifest.version, manifest.image, [p[1:] for p in pieces]
-        what = version.step, version.token, image.layout_digest, ranges
-        return Push(*what, *target, image.nbytes, self._nixl, self._weights.stall_timeout_s)
 
     def _collect(
         self, memory: MappedFile, pieces: dict[str, Piece], sent: asyncio.Task[bool], pace: Pace
@@ -337,13 +312,11 @@ class Receiver:
             e.__traceback__ = None
         if problem:
             self._windows.pop(memory).revoke()
-            self.counts["abandoned"] += 1
             check_batch()
         for found in checks:
             damaged.update(found.result())
         if damaged:
             problem = f"tensor {damaged[min(damaged)].tensor} {MISMATCH}"
-        self.counts["failed" if problem else "done"] += 1
         return Received(ChunkSet.of(arrived) - damaged, problem)
 
 

@@ -125,15 +125,10 @@ class Sender:
         else count as hung."""
 
         self._registering: dict[MappedFile, asyncio.Task[str]] = {}
-        self.counts = {"done": 0, "failed": 0, "bytes": 0}
 
     def prepare(self) -> None:
         """Create the first NIXL agent now, so that a broken setup fails when the server starts."""
         self._lanes[0] = _Lane(self._make_agent())
-
-    @property
-    def busy(self) -> bool:
-        return self._turn.locked()
 
     def check_progress(self) -> None:
         """Raise TimeoutError if a call into NIXL has hung.
@@ -182,7 +177,7 @@ class Sender:
 
         Do nothing if the sender is busy. A lane on which the deregistration fails is closed.
         """
-        if not self.busy:
+        if not self._turn.locked():
             lanes = [index for index, lane in self._lanes.items() if lane.removed]
             nbytes = sum(memory.nbytes for i in lanes for memory in self._lanes[i].removed)
             if lanes:
@@ -215,15 +210,12 @@ class Sender:
                 pieces.clear()
 
         if lie_within(ranges, held):
-            stall_s = request.stall_timeout_s or self._stall_timeout_s
-            async with self._turn_to_write(stall_s / 5):
+            async with self._turn_to_write(self._stall_timeout_s / 5):
                 error = await self._run_lanes(_lanes_for(ranges), memory.nbytes, write)
         else:
             error = "the transfer includes bytes that are not held here"
-        self.counts["failed" if error else "done"] += 1
         if error:
             raise NixlError(error)
-        self.counts["bytes"] += total(ranges)
 
     @contextlib.asynccontextmanager
     async def _turn_to_write(self, wait_s: float) -> AsyncIterator[None]:
@@ -308,7 +300,7 @@ class Sender:
         peer = lane.connect(request.agent)
         pace = Pace(POLL_S)
         progress_s = clock.now()
-        stall_s = request.stall_timeout_s or self._stall_timeout_s
+        stall_s = self._stall_timeout_s
         handles: deque[Any] = deque()
         try:
             while True:

@@ -10,9 +10,6 @@ Two rules keep writers from corrupting the weights that engines load:
 * Every writer gets a buffer of its own, even if two of them write the same version.
 * Only a committed buffer is recycled. An abandoned upload is deleted instead, so a frozen writer
   that resumes writes into a file that nobody can open.
-
-The holder API (compat/holders/) cannot tell its writers apart. They share one upload, which is
-never recycled.
 """
 
 from __future__ import annotations
@@ -22,13 +19,11 @@ import errno
 import json
 import logging
 import os
-import re
 import secrets
 import shutil
 import threading
 import time
-from collections import Counter
-from collections.abc import Generator, Iterable
+from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
@@ -40,7 +35,7 @@ from torchtitan_rl_ft.rpc import RouteRefusal
 from torchtitan_rl_ft.run_folder import ProcessId
 from torchtitan_rl_ft.weights.chunk_set import ChunkSet
 from torchtitan_rl_ft.weights.folder import copy_assets
-from torchtitan_rl_ft.weights.image import WEIGHTS_FILE, Image, Range
+from torchtitan_rl_ft.weights.image import WEIGHTS_FILE, Range
 from torchtitan_rl_ft.weights.manifest import (
     HASH_THREADS,
     MANIFEST_FILE,
@@ -68,23 +63,11 @@ slow.
 LOCK_TIMEOUT_S = 5.0
 """How long a new server process waits for the previous one to release the folder's lock."""
 
-SHARED_FILE = ".shared"
-"""This file marks the folder of an upload with several writers, which must never be recycled.
-
-It is a file so that the mark survives a restart of the server.
-"""
-
 COMMITTED_FILE = ".committed"
 """This file marks the folder of a buffer that has been committed.
 
 After a restart, the server no longer knows which chunks an incomplete copy holds. The mark shows
 that nobody is writing into that buffer, so the buffer's memory can be reused for another version.
-"""
-
-VIEWS = ".views"
-"""The folder inside a buffer in which the holder API keeps other forms of the version.
-
-Symbolic links beside the buffers lead into it (compat/holders/views.py). They are not buffers.
 """
 
 
@@ -110,21 +93,14 @@ class Buffer:
     verified: ChunkSet = field(default_factory=ChunkSet)
     """The subset of `chunks` whose bytes this process has checked against their checksums."""
 
-    transfer_s: float = 0.0
-    bytes_from: Counter[str] = field(default_factory=Counter)
-    no_memory: str = ""
-    """The error message, if the last transfer could not allocate this buffer's memory."""
-
     @property
     def id(self) -> str:
         return self.folder.name
 
     @property
     def step(self) -> int:
-        """The training step in the buffer's id, or 0 for the spare buffer that an earlier release
-        left behind, whose id has no step."""
-        named = re.match(r"step-(\d+)-", self.id)
-        return int(named[1]) if named else 0
+        """The training step in the buffer's id."""
+        return int(self.id.split("-")[1])
 
     @property
     def committed(self) -> bool:
@@ -167,8 +143,7 @@ class Store:
         # A killed server can leave UCX's shared-memory segments behind (see `agent.load`).
         for segment in folder.glob("ucx_shm_posix_*"):
             segment.unlink()
-        left = [path for path in folder.glob("*/") if not path.is_symlink()]
-        for path in sorted(left, key=lambda p: p.stat().st_mtime_ns):
+        for path in sorted(folder.glob("step-*/"), key=lambda p: p.stat().st_mtime_ns):
             self._restore(path)
 
     def __getitem__(self, id: str) -> Buffer:
@@ -180,13 +155,6 @@ class Store:
     @property
     def buffers(self) -> list[Buffer]:
         return list(self._buffers.values())
-
-    @contextlib.contextmanager
-    def holding(self, id: str) -> Generator[Buffer]:
-        """Keep a buffer from being deleted or recycled during a short block, in which all other
-        changes to the store wait. Raises UnknownBuffer."""
-        with self._mutex:
-            yield self[id]
 
     def check_folder(self) -> None:
         """Raise FileNotFoundError if the server's folder was deleted from outside, for example by
@@ -208,7 +176,7 @@ class Store:
             dropped = [self._buffers[id] for id in set(drop) if id in self._buffers]
             dropped += [b for b in self.buffers if b.committed and not b.manifest]
             fitting = (b for b in dropped if b.committed and b.memory.nbytes == nbytes)
-            recycled = next((b for b in fitting if not (b.folder / SHARED_FILE).exists()), None)
+            recycled = next(fitting, None)
             abandoned: list[Buffer] = []
             if manifest is None:
                 uploads = [b for b in self._buffers.values() if not b.committed]
@@ -222,22 +190,9 @@ class Store:
                 memory = self._buffers.pop(recycled.id).memory
                 (recycled.folder / MANIFEST_FILE).unlink(missing_ok=True)
                 (recycled.folder / COMMITTED_FILE).unlink(missing_ok=True)
-                shutil.rmtree(recycled.folder / VIEWS, ignore_errors=True)
                 recycled.folder.rename(folder)
             self._buffers[folder.name] = buffer = Buffer(folder, memory, manifest)
             return buffer
-
-    def reserve_shared(self, step: int, image: Image) -> Buffer:
-        """Open an upload for any number of writers, already allocated and with its header."""
-        buffer = self.reserve(step, image.nbytes)
-        try:
-            (buffer.folder / SHARED_FILE).touch()
-            buffer.memory.allocate([(0, image.nbytes)])
-        except OSError:
-            self.free([buffer.id])
-            raise
-        buffer.memory.data[: len(image.header)] = image.header
-        return buffer
 
     def free(self, ids: Iterable[str]) -> None:
         """Delete the buffers with these ids. Unknown ids are ignored."""
@@ -245,26 +200,23 @@ class Store:
             for id in self._buffers.keys() & ids:
                 self._delete(self._buffers[id])
 
-    def allocate(self, copy: Buffer) -> None:
+    def allocate(self, copy: Buffer) -> str:
         """Allocate all memory of a buffer that is about to receive a version from another server.
 
         If memory is short, delete the uploads for this step and earlier ones, and try again. They
-        are obsolete, because another group has published this step. If that does not help, set
-        `copy.no_memory` instead of raising.
+        are obsolete, because another group has published this step. If that does not help, return
+        the error message, and otherwise "".
         """
         try:
             copy.memory.allocate([(0, copy.memory.nbytes)])
-            copy.no_memory = ""
+            return ""
         except OSError as e:
             if e.errno != errno.ENOSPC:
                 raise
             with self._mutex:
                 overtaken = [b.id for b in self.buffers if not b.manifest and b.step <= copy.step]
                 self.free(overtaken)
-            if overtaken:
-                self.allocate(copy)
-            else:
-                copy.no_memory = str(e)
+            return self.allocate(copy) if overtaken else str(e)
 
     def commit(
         self, id: str, manifest: Manifest, chunks: Iterable[int], verified: bool = False

@@ -14,16 +14,13 @@ from torchtitan_rl_ft.weights.manifest import WeightsInvalid
 class NumberedVersion:
     """A published version and the number that serving gave it.
 
-    `path` is its folder on disk. It is empty if the version is in the memory of the weight servers;
-    `layout_digest` and `nbytes` then describe their image.
+    `path` is its folder on disk. It is empty if the version is in the memory of the weight servers.
     """
 
     number: int
     version: Version
     path: str
     manifest_digest: str
-    layout_digest: str = ""
-    nbytes: int = 0
 
     @property
     def transport(self) -> str:
