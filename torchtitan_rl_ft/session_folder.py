@@ -31,7 +31,7 @@ from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
-from torchtitan_rl_ft import files
+from torchtitan_rl_ft import __version__, files
 from torchtitan_rl_ft.files import write_atomic
 from torchtitan_rl_ft.run_folder import ProcessId, state_home
 from torchtitan_rl_ft.storage.board import remove_abandoned
@@ -148,13 +148,17 @@ class SessionRecord:
     warden: ProcessId | None = None
     """The reaper process."""
 
+    release: str = __version__
+    """The version of this package that started the session, or "" if the file names none. Only
+    that version may take the session over, but any version can stop it."""
+
     def to_json(self) -> dict[str, Any]:
         return {"format": FORMAT, **asdict(self)}
 
     @classmethod
     def from_json(cls, data: dict[str, Any]) -> SessionRecord:
         """Raises ValueError, KeyError, TypeError."""
-        fields = dict(data)
+        fields: dict[str, Any] = {"release": "", **data}
         if fields.pop("format") != FORMAT:
             raise ValueError(f"format {data['format']}, not {FORMAT}")
         record = cls(**fields)

@@ -19,6 +19,7 @@ from torchtitan_rl_ft.config.derived.session_identity import frozen
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.job.session import Session, kept_after, living_processes
+from torchtitan_rl_ft.job.setup import refuse_stranger
 from torchtitan_rl_ft.run_folder import SECRET_ENV, ProcessId, RunFolder
 from torchtitan_rl_ft.session_folder import (
     Owner,
@@ -266,13 +267,34 @@ def test_a_session_of_a_living_or_unknown_job_is_not_taken(home, sleeper, host):
     assert folder.record_file.read_bytes() == before and supervisor.poll() is None
 
 
-def test_serving_of_an_earlier_release_gets_the_keys_that_it_froze(home, sleeper, monkeypatch):
-    resolved = job(home, GOOD, "--rollout.session_id=s", "--cluster.autoscale")
-    stored, claims = frozen(resolved) | {"cluster.autoscale": True}, []
-    session(serving=ServingAt(*at(sleeper()), "", ""), frozen=stored)
-    monkeypatch.setattr(Session, "_attach", lambda _, serving, claim: claims.append(claim))
-    Session(resolved).take_over()
-    assert [claim.frozen for claim in claims] == [stored]
+@pytest.mark.parametrize("release", [{}, {"release": "99.0.0"}], ids=["unnamed", "later"])
+def test_another_releases_session_is_refused_until_it_is_stopped(home, sleeper, release):
+    resolved = job(home, GOOD, "--rollout.session_id=s", "--recovery.auto_continue_train")
+    serving, engine = sleeper(), sleeper()
+    folder = session(serving=ServingAt(*at(serving), "", ""), frozen=frozen(resolved))
+    record_engine(folder, engine)
+    assert Session(resolved).available() is not None
+    record = json.loads(folder.record_file.read_text())
+    del record["release"]
+    folder.record_file.write_text(stored := json.dumps(record | release))
+
+    with pytest.raises(ConfigError, match="another release .* `torchtitan stop s`"):
+        Session(resolved).take_over()
+    assert folder.record_file.read_text() == stored
+    assert serving.poll() is None and engine.poll() is None
+
+    assert cli.main(["stop", "s"]) == 0
+    assert serving.wait(10) < 0 and engine.wait(10) < 0
+    assert Session(resolved).available() is None
+
+
+def test_a_session_under_another_id_is_named_for_stop(home):
+    """An id that is derived from the configuration differs between releases."""
+    run, me = RunFolder(home / "run"), ProcessId.current()
+    run.register("serving", "http://127.0.0.1:9")
+    session(serving=ServingAt(me.pid, me.start_time, HERE, "", ""), run_folder=str(run.path))
+    with pytest.raises(ConfigError, match="end it first with `torchtitan stop s`"):
+        refuse_stranger(run, None)
 
 
 def test_a_dead_session_is_forgotten_with_its_files(home):

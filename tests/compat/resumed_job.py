@@ -1,10 +1,6 @@
 """Resumes the run that a release left, with faults, until it is complete."""
 
-import json
-import time
 from dataclasses import dataclass
-
-import psutil
 
 from .harness import read_lines
 
@@ -41,7 +37,6 @@ def resume(workspace):
 
     if is_scriptless:
         script.with_suffix(".away").rename(script)
-    age_session(workspace)
     steps = workspace.step() + 2
     changes = ("--fault_tolerance.replica_groups", 1, "--checkpoint.interval", 1)
     workspace.start_job("--training.steps", steps, *changes)
@@ -57,15 +52,3 @@ def heal_a_group(workspace):
     workspace.wait_for(lambda: heals() > before)
     workspace.wait_steps(2)
     workspace.wait_for(lambda: workspace.metrics()[-1]["participants"] == 2)
-
-
-def age_session(workspace):
-    """Make the kept session one of the release: its record, with a serving role that has died."""
-    serving = workspace.json("status", "run")["serving"]
-    psutil.Process(serving["pid"]).kill()
-    workspace.wait_for_session("serving has died")
-    record = json.loads((workspace.path / "session/session.json").read_text())
-    record |= {"warden": None, "unowned_since_boot_s": time.clock_gettime(time.CLOCK_BOOTTIME)}
-    draft = workspace.path / "session.json"
-    draft.write_text(json.dumps(record))
-    draft.replace(workspace.sessions / "released/session.json")

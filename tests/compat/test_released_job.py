@@ -68,7 +68,7 @@ class ResumedJob:
         history = json.loads((workspace.run / "plugins/history.json").read_text())
         assert (history["proven"], history["lost"]) == (True, 0)
 
-    def test_a_session_of_the_release_is_taken_over(self, workspace, job):
+    def test_the_last_job_takes_over_the_kept_session(self, workspace, job):
         assert "reattach" in [event.get("phase") for event in events(workspace, "run")]
 
 
@@ -116,11 +116,7 @@ class TestDataJob(ResumedDataJob):
     @classmethod
     def job(cls, workspace, sealed):
         """The release had quarantined the prompt on which the filter crashes. Its user now removes
-        that filter. A session refuses such a change, so this one never had the filter."""
-        for session in (workspace.path / "session", workspace.sessions / "released"):
-            record = json.loads((session / "session.json").read_text())
-            record["frozen"]["rl.filter"] = ""
-            (session / "session.json").write_text(json.dumps(record))
+        that filter."""
         file = workspace.path / "job.toml"
         file.write_text(file.read_text().replace('filter = "reward:crash_on_one_prompt"', ""))
         return resume(workspace)

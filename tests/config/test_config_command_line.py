@@ -35,10 +35,10 @@ def parse(*argv: str) -> dict[str, object]:
         (["--module", "m", "--config", "f"], "job.config", "f"),
         (["--debug.seed", "none"], "debug.seed", None),
         (["--recovery.exit_interval", "null"], "recovery.exit_interval", None),
-        (["--recovery.autoresume"], "recovery.adlr_autoresume", True),
-        (["--recovery.no-autoresume"], "recovery.adlr_autoresume", False),
+        (["--recovery.adlr_autoresume"], "recovery.adlr_autoresume", True),
+        (["--recovery.no-adlr-autoresume"], "recovery.adlr_autoresume", False),
         (["--recovery.no-adlr_autoresume"], "recovery.adlr_autoresume", False),
-        (["--recovery.autoresume-interval", "5"], "recovery.adlr_autoresume_interval", 5),
+        (["--recovery.adlr_autoresume-interval", "5"], "recovery.adlr_autoresume_interval", 5),
         (["--job.description", "a = b"], "job.description", "a = b"),
     ],
 )

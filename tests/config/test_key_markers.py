@@ -132,7 +132,7 @@ def test_paths_are_found(tmp_path, judge):
 def test_a_kept_session_refuses_only_unmarked_keys(judge):
     made().write()
     changed = made("--rl.hints=1", "--judge.model=a", "--rl.attempt=2")
-    assert differences(frozen(made()), frozen(changed)) == ["rl.attempt = 2 is new"]
+    assert differences(frozen(made()), frozen(changed)) == ["rl.attempt was 0, is 2"]
     (warning,) = kept_session_warnings(changed)
     assert warning.startswith("rl.hints = 1")
     assert frozen(made("--rl.hint_file=a")) == frozen(made("--rl.hint_file=./a"))

@@ -219,11 +219,6 @@ def test_only_two_keys_of_the_cluster_are_frozen():
     ]
 
 
-def test_a_key_that_an_earlier_release_stored_as_frozen_may_change(tmp_path):
-    now = frozen(made(tmp_path))
-    assert differences(now | {"cluster.autoscale": True}, now) == []
-
-
 def test_every_marked_key_of_torchtitan_is_a_key():
     """A key that is renamed must not lose its markers unseen."""
     sections = [s for s in load_schema().sections.values() if s.dataclass is None]

@@ -104,18 +104,6 @@ def test_cpu_engines_keep_sglangs_hash_if_one_may_be_stock(tmp_path, monkeypatch
     assert hash_of(launcher(tmp_path, **keys)) == (EITHER_ON_CPU, False)
 
 
-def test_cpu_engines_keep_sglangs_hash_beside_one_of_an_earlier_release(tmp_path, monkeypatch):
-    made = launcher(tmp_path)
-    made.match({0: made.fingerprint(0), 1: "another command line"})
-    assert hash_of(made) == (gpu_hash_on_cpu, True)
-    monkeypatch.setattr("sys.executable", "/python")
-    made = SGLangCommands(RolloutSection(), Path("/model"), RunFolder(tmp_path), on_cpu=True)
-    released = "c14e1573d89ecbcc"
-    made.match({0: released})
-    assert made.fingerprint(0) == released
-    assert hash_of(made) == (EITHER_ON_CPU, False)
-
-
 @pytest.mark.parametrize(
     ("sglang", "keys", "expected"),
     [
@@ -129,12 +117,6 @@ def test_cpu_engines_keep_sglangs_hash_beside_one_of_an_earlier_release(tmp_path
 def test_gpu_engines_have_the_hash_of_their_sglang(tmp_path, monkeypatch, sglang, keys, expected):
     monkeypatch.setattr("torchtitan_rl_ft.platform.versions.installed", lambda _: sglang)
     assert launcher(tmp_path, on_cpu=False, **keys).layout(POLICY).hash is expected
-
-
-def test_gpu_engines_of_the_release_keep_their_fingerprint(tmp_path):
-    rollout = RolloutSection(engine_python="python")
-    made = SGLangCommands(rollout, Path("/model"), RunFolder(tmp_path), on_cpu=False)
-    assert made.fingerprint(1) == "ff87a1980a8b49c4"
 
 
 @pytest.mark.parametrize(("model_type", "single"), [("mistral", True), ("gemma3_text", False)])

@@ -124,8 +124,11 @@ async def host(run: RunFolder, args: argparse.Namespace) -> None:
     async def release(request: web.Request) -> web.Response:
         return web.json_response({"released": []})
 
+    async def status(request: web.Request) -> web.Response:
+        return web.json_response({"dtype": None})
+
     own = [web.post("/v1/publish", publish), web.post("/v1/release", release), *reader.routes()]
-    app = make_app(run.secret(), [*routes(ledger), *own])
+    app = make_app(run.secret(), [*routes(ledger), web.get("/v1/status", status), *own])
     url, runner = await start(app)
     run.register("rollout", url)
     run.register("serving", url)

@@ -90,9 +90,6 @@ class FakeCommands:
     def fingerprint(self, slot: int) -> str:
         return fingerprint(self._command(slot))
 
-    def match(self, running):
-        pass
-
     def layout(self, group: EngineGroup) -> EngineLayout:
         return EngineLayout("float32", 1, cpu_hash)
 

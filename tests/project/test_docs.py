@@ -31,6 +31,7 @@ NOT_KEYS = {
     "keys.md": set(RETIRED),
     "CHANGELOG.md": set(DELETED),
     "CONTRIBUTING.md": {"job.sections.rl.hints"},
+    "python-api.md": {"rollout.dumps"},
     "troubleshooting.md": {"training.stepz"},
     "lora.md": {"lora.self_attn_q_proj_lora_B"},
     "model-families.md": {"model.layers.0.mlp.up_proj.weight"},

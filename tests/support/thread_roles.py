@@ -46,7 +46,12 @@ async def _host(run, seal, answer, served, ready, ended):
         body = await request.json() if request.can_read_body else None
         return web.json_response(answer(ledger, request.match_info["route"], body))
 
+    async def status(request):
+        return web.json_response({"dtype": None})
+
     own = [web.route("*", f"/v1/{{route:{served}}}", serving)]
+    if "status" not in served:
+        own.append(web.get("/v1/status", status))
     async with contextlib.AsyncExitStack() as stack:
         stack.callback(events.close)
         stack.callback(journal.close)

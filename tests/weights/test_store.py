@@ -2,7 +2,6 @@
 
 import json
 import os
-import shutil
 import sys
 import threading
 import time
@@ -10,11 +9,10 @@ from dataclasses import asdict
 
 import pytest
 from images import Policy, flip
-from policies import tiny_model, write_policy
 
 from torchtitan_rl_ft.run_folder import ProcessId
 from torchtitan_rl_ft.weights.image import WEIGHTS_FILE
-from torchtitan_rl_ft.weights.manifest import MANIFEST_FILE, read_and_verify, read_manifest
+from torchtitan_rl_ft.weights.manifest import MANIFEST_FILE, read_and_verify
 from torchtitan_rl_ft.weights.server import memory
 from torchtitan_rl_ft.weights.server import store as store_module
 from torchtitan_rl_ft.weights.server.leftovers import OWNER_FILE, remove_leftovers
@@ -148,21 +146,6 @@ def test_a_new_process_takes_over_intact_copies_and_open_uploads(store):
     assert store[intact.id].complete and not store[flipped.id].complete
     assert not cut.folder.exists() and not (store.folder / "ucx_shm_posix_1").exists()
     assert THREE.is_in(store.commit(upload.id, THREE.manifest, THREE.all_chunks).folder)
-
-
-def test_the_memory_of_a_released_relay_is_taken_over_and_then_freed(store, tmp_path):
-    """Its manifest has a sha256 per tensor, and it kept a spare file."""
-    source, digest = write_policy(tmp_path, tiny_model(tmp_path / "model"), 3)
-    folder = shutil.copytree(source, store.folder / "step-3-00000000")
-    (folder / WEIGHTS_FILE).write_bytes((policy := Policy.read(source)).data)
-    (folder / "pieces.jsonl").touch()
-    (store.folder / "spare-1").mkdir()
-    (store.folder / "spare-1" / WEIGHTS_FILE).write_bytes(policy.data)
-    store = restarted(store)
-    assert store[folder.name].complete and store[folder.name].describe().digest == digest
-    new = published(store, policy, [folder.name])
-    assert list(store.folder.glob("*/")) == [new.folder]
-    assert read_manifest(new.folder) == policy.manifest
 
 
 def test_a_lack_of_memory_is_an_error_before_the_first_write(store, monkeypatch):

@@ -95,11 +95,6 @@ class EngineCommands(Protocol):
 
     def fingerprint(self, slot: int) -> str: ...
 
-    def match(self, running: Mapping[int, str]) -> None:
-        """Choose a `layout` that also suits the engines that an earlier serving role has left
-        `running`, given as fingerprints by slot."""
-        ...
-
     def layout(self, group: EngineGroup) -> EngineLayout: ...
 
     def seeded(self, group: EngineGroup) -> bool:
@@ -143,10 +138,6 @@ class SGLangCommands:
         self._started: dict[int, _Start] = {}  # by slot
         self._short: set[int] = set()  # slots that ran out of memory, and have not started since
         self._hash = _expected_hash(rollout, on_cpu)
-
-    def match(self, running: Mapping[int, str]) -> None:
-        if self.on_cpu and any(self._stock_fingerprint(i) == f for i, f in running.items()):
-            self._hash = stock_hash(None, on_cpu=True)
 
     def layout(self, group: EngineGroup) -> EngineLayout:
         fixed = self._fixed(group)
@@ -261,13 +252,8 @@ class SGLangCommands:
         return Preload(argv, sglang_fork_server.shared_env)
 
     def fingerprint(self, slot: int) -> str:
-        return self._stock_fingerprint(slot) + "+gpu_hash" * (self._hash is gpu_hash_on_cpu)
-
-    def _stock_fingerprint(self, slot: int) -> str:
         """Hash the command line for this host, even if the engine runs on another."""
         plan, program = slot_plan(self._rollout, slot), self._program(PROGRAMS)
-        if not self.on_cpu:  # the name in sessions of release 5b6c6ea, whose engines stay adoptable
-            program = [program[0], "-m", "sglang.launch_server"]
         return fingerprint([*program, *self._arguments(plan, 0, HOST, plan.first_device)])
 
     def _arguments(self, plan: SlotPlan, node: int, address: str, device: int) -> list[str]:

@@ -66,7 +66,7 @@ class EngineRecord:
 
     memory: MemoryState = MemoryState.HELD
     admin_key: str = field(default="", repr=False)
-    """The key of its admin routes. Empty for an engine of release 5b6c6ea, which needs none."""
+    """The key of its admin routes."""
 
     api_key: str = field(default="", repr=False)
     """The key of its other routes. Empty for an engine on loopback, which needs none."""
@@ -137,7 +137,7 @@ class EngineRecord:
             group=str(given["group"]),
             bootstrap_port=given["bootstrap_port"],
             duty=str(given["duty"]),
-            # Sessions of older versions lack these fields.
+            # These are optional, because `torchtitan stop` must end any release's engines.
             up=bool(given.get("up", False)),
             memory=MemoryState(given.get("memory", MemoryState.HELD)),
             admin_key=str(given.get("admin_key", "")),

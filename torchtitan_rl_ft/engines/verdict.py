@@ -215,7 +215,7 @@ def prefills(before: int | None, after: int | None, probes: int) -> str:
 
 def schedulers_in_batch(readings: Readings) -> list[str]:
     """Return the titles of the schedulers that may be running a batch."""
-    # A scheduler that an earlier release has started has no pulse, so its phase stays "starting".
+    # A scheduler that cannot write its pulse stays in the phase "starting".
     return [
         title
         for title, (record, _) in readings.items()

@@ -155,8 +155,7 @@ class Session:
             self.folder.remove()
         if (record := self.available()) is None:
             return
-        # The values agree, but serving of an earlier release also expects those that it froze.
-        claim = replace(claim_of(self._resolved, self.owner), frozen=record.frozen)
+        claim = claim_of(self._resolved, self.owner)
         if record.serving.alive() and self._attach(record.serving, claim):
             self.serving = record.serving
 
@@ -437,7 +436,7 @@ def require_same_gpus(session: SessionFolder) -> None:
 def _recorded_gpus(session: SessionFolder) -> list[str] | None:
     try:
         return json.loads((session.path / GPUS_FILE).read_bytes())
-    except (FileNotFoundError, ValueError):  # release 5b6c6ea did not store them
+    except (FileNotFoundError, ValueError):
         return None
 
 

@@ -344,8 +344,10 @@ def refuse_stranger(folder: RunFolder, of_session: ServingAt | None) -> None:
     serving = start_state.living_serving(folder)
     known = of_session.pid if of_session is not None else None
     if serving is not None and serving.pid != known:
+        session = start_state.session_served_by(serving)
+        how = f"with `torchtitan stop {session.id}`" if session else f"(process {serving.pid})"
         raise ConfigError(
-            f"a serving role is alive in {folder.path}: end it first (process {serving.pid}), "
+            f"a serving role is alive in {folder.path}: end it first {how}, "
             "`torchtitan run` starts its own"
         )
 

@@ -77,7 +77,7 @@ ENVIRONMENT = {
 }
 
 GPU_HASH_ENV = "TORCHTITAN_RL_FT_ENGINE_GPU_HASH"
-"""Selects the GPU's checksum, unless it is empty. Serving of an earlier release does not set it."""
+"""Selects the GPU's checksum, unless it is empty."""
 
 ARGUMENTS = (
     "--device=cpu",

@@ -115,9 +115,6 @@ class ServingService:
         that owns the session; devices that were lent to another job are taken back. Raises
         RecordsCorrupt, LentSlotsCorrupt."""
         self._scaling.restore(job_id)
-        slots = {slot.index for slot in self.pool.slots}
-        running = (r for r in self._records.read() if r.slot in slots and (r.node or r.alive))
-        self._shared.commands.match({record.slot: record.fingerprint for record in running})
         await self.versions.open()
         self._frozen = [
             asyncio.create_task(require_checkpoint(g, self.pool, self._shared))

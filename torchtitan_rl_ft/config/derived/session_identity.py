@@ -16,7 +16,6 @@ from typing import TYPE_CHECKING, Any
 from torchtitan_rl_ft.config.derived.debug_mode import DebugMode, debug_mode
 from torchtitan_rl_ft.config.loading.automatic import PRECISION
 from torchtitan_rl_ft.config.markers import MUTABLE, REAL_PATH
-from torchtitan_rl_ft.config.origins import Source
 from torchtitan_rl_ft.config.schema.keys import Key, load_schema
 from torchtitan_rl_ft.models.hub import is_hub_name
 
@@ -80,9 +79,7 @@ def frozen(job: Resolved) -> dict[str, Any]:
         path, value = key.path, job.get(key.path)
         if path == PRECISION and not job.is_set(path):  # the same before and after it is stored
             value = key.default
-        if job.origins[path].source is Source.MODEL_DEFAULT:  # as in an earlier release
-            value = key.default
-        if MUTABLE not in key.markers and not (key.added and value == key.default):
+        if MUTABLE not in key.markers:
             found[path] = _absolute(value) if _is_local_path(key, value) else value
     return found
 
@@ -94,10 +91,9 @@ def _is_local_path(key: Key, value: Any) -> bool:
 
 
 def differences(old: Mapping[str, Any], new: Mapping[str, Any]) -> list[str]:
-    """One message for each frozen key that was changed, added or removed. An earlier release may
-    have stored keys as frozen that are mutable now."""
+    """One message for each frozen key that was changed, added or removed."""
     texts = []
-    for path in sorted((old.keys() | new.keys()) - set(load_schema().marked(MUTABLE))):
+    for path in sorted(old.keys() | new.keys()):
         if path not in new:
             texts.append(f"{path} was {_shown(old[path])} and is gone")
         elif path not in old:

@@ -13,7 +13,7 @@ from torchtitan_rl_ft.config.derived.debug_mode import DebugMode, debug_mode, jo
 from torchtitan_rl_ft.config.derived.session_identity import identify
 from torchtitan_rl_ft.journal.stored_run import StoredRun
 from torchtitan_rl_ft.run_folder import ProcessId, RoleAddress, RunFolder
-from torchtitan_rl_ft.session_folder import SessionFolder, SessionUnreadable
+from torchtitan_rl_ft.session_folder import SessionFolder, SessionRecord, SessionUnreadable
 from torchtitan_rl_ft.storage.listing import glob
 
 if TYPE_CHECKING:
@@ -150,14 +150,18 @@ def living_serving(folder: RunFolder) -> RoleAddress | None:
     serving = folder.role("serving")
     if serving is None or serving.host != socket.gethostname() or not serving.alive():
         return None
+    record = session_served_by(serving)
+    return serving if record is None or RunFolder(record.run_folder).path == folder.path else None
+
+
+def session_served_by(serving: RoleAddress) -> SessionRecord | None:
+    """The session of this host whose serving role that is, whatever its id."""
     for session in SessionFolder.all():
         with contextlib.suppress(SessionUnreadable):
             record = session.read()
-            if record is not None and record.serving.id == ProcessId(
-                serving.pid, serving.start_time
-            ):
-                return serving if RunFolder(record.run_folder).path == folder.path else None
-    return serving
+            if record and record.serving.id == ProcessId(serving.pid, serving.start_time):
+                return record
+    return None
 
 
 def holds_run(resolved: Resolved) -> bool:

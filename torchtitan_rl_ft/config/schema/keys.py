@@ -65,7 +65,7 @@ class Key:
 
     @property
     def added(self) -> bool:
-        """Whether a run or a session of an earlier release may lack the key, which then means its
+        """Whether a run of an earlier release may lack the key, which then means its
         default. The history of another package's keys is unknown, so none counts as added."""
         first = _first_release_keys()
         known = self.section in first or self.section in Sections.__dataclass_fields__

@@ -11,6 +11,7 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
+from torchtitan_rl_ft import __version__
 from torchtitan_rl_ft.concurrency.changes import Changes
 from torchtitan_rl_ft.concurrency.tasks import race
 from torchtitan_rl_ft.config.derived.session_identity import differences
@@ -101,6 +102,11 @@ def why_not_attached(
         return (
             f"session {record.id} was served on {record.serving.host}, so its engines cannot be "
             f"checked from this host: run {end} there, or set rollout.session_id to another name"
+        )
+    if record.release != __version__:
+        return (
+            f"session {record.id} was started by another release of torchtitan_rl_ft than "
+            f"{__version__}, so its engines cannot be reused: end them with {end}. The run is kept"
         )
     if changed := differences(record.frozen, claim.frozen):
         return (
