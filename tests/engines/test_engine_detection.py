@@ -16,12 +16,15 @@ import pytest
 from policies import tiny_model, token_of, write_policy
 from serving_pool import Pool, open_pool
 
+from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.engines import health_times
 from torchtitan_rl_ft.engines.engine import Engine
+from torchtitan_rl_ft.engines.health_times import HealthTimes
 from torchtitan_rl_ft.engines.states import EngineState
 from torchtitan_rl_ft.engines.updates import Retire, exclusive
 from torchtitan_rl_ft.engines.verdict import Health, schedulers_in_batch
 from torchtitan_rl_ft.events.log import EventList
+from torchtitan_rl_ft.liveness import stalls
 from torchtitan_rl_ft.rollout.engine_check import EngineCheck
 from torchtitan_rl_ft.rollout.serving_client import ServingClient
 from torchtitan_rl_ft.rpc import server
@@ -487,3 +490,19 @@ async def test_a_hung_engine_that_has_to_take_a_version_is_found_by_its_check(
         with contextlib.suppress(AssertionError):
             await pool.until(lambda: len(pool.service.pool.serving(2)) == 2, 5.0)
         assert len(pool.service.pool.serving(2)) == 2
+
+
+@pytest.mark.parametrize(("allowed_s", "limit_s"), [(0, 3), (5, 5)])
+async def test_long_health_times_leave_the_learned_limit_on(
+    tmp_path, model, monkeypatch, allowed_s, limit_s
+):
+    monkeypatch.setattr(stalls, "SHORTEST_S", 3.0)
+    keys = [f"--rollout.{key}={value}" for key, value in health(NEVER, NEVER, NEVER).items()]
+    job = resolve([*keys, f"--recovery.allowed_stall_s={allowed_s}"])
+    async with open_pool(tmp_path, model, engines=1) as pool:
+        pool.service.judge_by(HealthTimes.of(job))
+        await pool.publish(0)
+        os.kill(pool.service.pool.slots[0].engine.process.id.pid, signal.SIGSTOP)
+        await pool.until(lambda: bool(pool.seen("fault", phase="wedged")), 60)
+        (fault,) = pool.seen("fault", phase="wedged")
+        assert (fault["limit_s"], fault["limit_of"]) == (limit_s, "learned")

@@ -13,7 +13,6 @@ def test_they_may_change_and_do_something():
     mine = RolloutSection(health_check_interval=600.0, install_timeout_s=7.0)
     theirs = HealthTimes.of(resolve([f"--rollout.{key}={n}" for n, key in enumerate(KEYS, 1)]))
     assert {f"rollout.{name}" for name in KEYS} <= set(load_schema().marked(MUTABLE))
-    assert theirs.set_keys == KEYS[:3] and not HealthTimes.of(resolve([])).set_keys
     limits = limits_of(theirs.applied_to(mine), on_cpu=True)
     assert (limits.first_wait_s, limits.interval_s, limits.timeout_s, limits.failures) == (
         1,

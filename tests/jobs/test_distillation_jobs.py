@@ -164,6 +164,7 @@ def test_killing_the_teacher_and_the_judge_changes_no_bit(tmp_path):
         --rollout.max_prompt_tokens 7 --rollout.max_response_tokens 12 --rollout.temperature 0.8
         --lora.rank 4 --rl.updates_per_batch 2
         --rollout.health_check_timeout 120 --rollout.request_timeout_s 120
+        --recovery.allowed_stall_s 120
     """
     groups = with_teacher("--chunked-prefill-size=8", teacher=teacher, judge=judge)
     for name in ("calm", "killed"):

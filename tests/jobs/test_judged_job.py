@@ -53,6 +53,7 @@ def start(job, folder, *engine_args):
         f"--rl.reward=gated_task:reward,{folder}/asks.py:verdict",
         *["--rl.reward_timeout_s=5", "--rl.eval_prompts=4", "--rl.samples_per_prompt=2"],
         *["--rollout.max_response_tokens=6", "--rollout.health_check_timeout=120"],
+        "--recovery.allowed_stall_s=120",
         *["--rollout.request_timeout_s=300", "--fault_tolerance.replica_groups=1"],
     )
     return model

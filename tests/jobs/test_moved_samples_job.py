@@ -12,7 +12,8 @@ pytestmark = [pytest.mark.extended, pytest.mark.alone, pytest.mark.timeout(480)]
 
 # With few choices, the tiny model seldom ends an answer. A frozen engine must not count as hung.
 KEYS = """--rollout.top_k 3 --rollout.max_response_tokens 112 --rl.eval_prompts 0
-    --rollout.health_check_timeout 100 --rollout.install_timeout_s 100"""
+    --rollout.health_check_timeout 100 --rollout.install_timeout_s 100
+    --recovery.allowed_stall_s 100"""
 LATE, REPLACED = 2, 4
 
 

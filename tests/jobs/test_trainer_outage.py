@@ -28,7 +28,8 @@ KEYS = (
     *("--rl.mode", "async", "--rl.max_policy_age", str(MAX_AGE)),
     *("--checkpoint.interval", "2", "--recovery.role_max_restarts", "10"),
     *("--recovery.partial_interval_tokens", "4"),  # even these short answers are kept
-    *("--recovery.rank_silence_timeout_s", "48"),  # or a stopped trainer is replaced after 15 s
+    *("--recovery.rank_silence_timeout_s", "48"),
+    *("--recovery.allowed_stall_s", "48"),  # or a stopped trainer is replaced after 15 s
 )
 
 

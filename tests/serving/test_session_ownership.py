@@ -32,7 +32,7 @@ from torchtitan_rl_ft.session_folder import (
 
 FROZEN = {"rl.seed": 0, "rollout.engines": 2}
 HERE = socket.gethostname()
-HEALTH = HealthTimes(1.0, 2.0, 3.0, 2)
+HEALTH = HealthTimes(1.0, 2.0, 3.0, 2, 0.0)
 
 
 def owner(attempt: str, pid: int = 1, host: str = HERE) -> Owner:

@@ -3,7 +3,6 @@
 import asyncio
 import contextlib
 import json
-import math
 import os
 import shutil
 import signal
@@ -17,12 +16,11 @@ import pytest
 import pytest_asyncio
 
 from torchtitan_rl_ft.config.resolve import resolve
-from torchtitan_rl_ft.engines.health_times import HealthTimes
 from torchtitan_rl_ft.events.log import EventList, EventLog, Kind
 from torchtitan_rl_ft.job.setup import role_specs
 from torchtitan_rl_ft.liveness import clock, pulse, stalls
 from torchtitan_rl_ft.liveness.loop_beats import beating
-from torchtitan_rl_ft.liveness.phase_file import PhaseFile, PhaseRecord, records
+from torchtitan_rl_ft.liveness.phase_file import PhaseFile, records
 from torchtitan_rl_ft.liveness.rank_stacks import last_position, state_of
 from torchtitan_rl_ft.planning.role_types import RoleKind
 from torchtitan_rl_ft.roles import inspector
@@ -30,11 +28,6 @@ from torchtitan_rl_ft.rpc.server import make_app, start
 from torchtitan_rl_ft.run_folder import SECRET_ENV, START_NUMBER_ENV, RunFolder
 from torchtitan_rl_ft.supervisor import stall_watch
 from torchtitan_rl_ft.supervisor.hang_detector import HangDetector, Learned
-from torchtitan_rl_ft.supervisor.hang_limits import (
-    EngineTask,
-    allowed_for_engine_s,
-    allowed_for_role_s,
-)
 from torchtitan_rl_ft.supervisor.lifecycle import Action, after_exit
 from torchtitan_rl_ft.supervisor.restarts import RestartLimits, RestartPolicy
 
@@ -244,58 +237,6 @@ def test_what_was_learned_is_read_only_under_the_same_layout(tmp_path):
         assert Learned.read(job).longest_s == {}
 
 
-@pytest.mark.parametrize(
-    ("keys", "blocked_s", "silent_s"),
-    [
-        ("", 0, 0),
-        ("--data.path=rows.jsonl --fault_tolerance.ranks_per_group=2", 0, 0),
-        ("--recovery.phase_timeout_s=600", math.inf, math.inf),
-        ("--recovery.rank_silence_timeout_s=90", 0, math.inf),
-        (
-            '--recovery.enable_ft_package --recovery.phase_timeouts=["commit=99"]',
-            math.inf,
-            math.inf,
-        ),
-        ('--recovery.enable_ft_package --recovery.phase_timeouts=["dump=99"]', 0, 0),
-        (
-            "--fault_tolerance.replica_groups=2 --fault_tolerance.process_group_timeout_ms=50000",
-            50,
-            0,
-        ),
-        ("--fault_tolerance.ranks_per_group=2 --comm.train_timeout_seconds=200", 200, 0),
-    ],
-)
-def test_a_limit_that_the_user_has_set_is_not_undercut(keys, blocked_s, silent_s):
-    job = resolve(["--fault_tolerance.enable", *keys.split()])
-    record = PhaseRecord(name="t", pid=1, start_time=1.0, host="h", phase="commit")
-    assert allowed_for_role_s(job, record, silent=False) == blocked_s
-    assert allowed_for_role_s(job, record, silent=True) == silent_s
-
-
-@pytest.mark.parametrize(("settled", "allowed_s"), [(False, 900), (True, 0)])
-def test_the_users_limit_on_first_collectives_holds_for_a_replacement(settled, allowed_s):
-    keys = "--fault_tolerance.ranks_per_group=2", "--comm.init_timeout_seconds=900"
-    job = resolve(["--fault_tolerance.enable", *keys])
-    fields = {"name": "t", "rank": "0", "pid": 1, "start_time": 1.0, "host": "h"}
-    record = PhaseRecord(**fields, phase="attach", settled=settled)
-    assert allowed_for_role_s(job, record, silent=False) == allowed_s
-
-
-@pytest.mark.parametrize(
-    ("key", "task"),
-    [
-        ("engine_start_timeout_s", EngineTask.START),
-        ("install_timeout_s", EngineTask.CHANGE_WEIGHTS),
-        ("health_check_interval", EngineTask.SERVE),
-        ("health_check_failure_threshold", None),
-    ],
-)
-def test_an_engines_limit_replaces_the_learned_one_for_its_task_only(key, task):
-    set_keys = HealthTimes.of(resolve([f"--rollout.{key}=900"])).set_keys
-    for each in EngineTask:
-        assert allowed_for_engine_s(each, set_keys) == (math.inf if each is task else 0)
-
-
 def test_a_wait_does_not_excuse_the_next_phase(tmp_path):
     with contextlib.closing(PhaseFile(tmp_path, "trainer-0", "0")) as file:
         with pulse.waiting():
@@ -357,9 +298,11 @@ async def test_the_inspector_shows_phases_stacks_of_what_hangs_and_events(run, a
     assert ranks["trainer-1.0"]["limit_of"] == "recovery.phase_timeout_s"
     assert ranks["trainer-1.1"]["state"] == "stopped"
     assert ranks["trainer-1.1"]["limit_s"] == stalls.SHORTEST_S
-    patient = resolve([f"--job.dump_folder={folder.path}", "--recovery.rank_silence_timeout_s=300"])
-    limits_s = {r["rank"]: r["limit_s"] for r in inspector.phases_of(patient)}
-    assert limits_s["trainer-1.1"] == 300
+    keys = [f"--job.dump_folder={folder.path}", "--recovery.rank_silence_timeout_s=300"]
+    for allowed_s, limit_s in ((0, stalls.SHORTEST_S), (200, 200), (400, 300)):
+        patient = resolve([*keys, f"--recovery.allowed_stall_s={allowed_s}"])
+        limits_s = {r["rank"]: r["limit_s"] for r in inspector.phases_of(patient)}
+        assert limits_s["trainer-1.1"] == limit_s
     status, body = await ask("/v1/stacks?rank=trainer-1.0")
     assert status == 200 and "in hold_the_interpreter" in body["stacks"], body
     assert holds.process.poll() is None

@@ -42,7 +42,7 @@ class Group:
             self.now_s += 1
             self.set(beats=self.records[0].beats + beats, marks=self.records[0].marks + marks)
             await self.watch.look({0: self.records} | self.others, self.step, 1.0)
-            if late := self.watch.overdue(part := self.watch.parts[0]):
+            if late := self.watch.overdue(part := self.watch.parts[0], 0.0):
                 self.cause = await self.watch.report(part, part.suspects(), late)
                 self.start(len(self.records))
                 await self.stall(1)

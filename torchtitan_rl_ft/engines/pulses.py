@@ -11,7 +11,7 @@ import contextlib
 import json
 import os
 from collections import defaultdict
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from typing import Any
 
@@ -19,7 +19,7 @@ from torchtitan_rl_ft.concurrency.changes import Changes
 from torchtitan_rl_ft.engines import workers
 from torchtitan_rl_ft.engines.engine import Engine
 from torchtitan_rl_ft.engines.states import EngineState
-from torchtitan_rl_ft.engines.verdict import PROBED, Readings, schedulers_in_batch
+from torchtitan_rl_ft.engines.verdict import Readings, schedulers_in_batch
 from torchtitan_rl_ft.events.log import EventSink
 from torchtitan_rl_ft.liveness.activity import activity_of
 from torchtitan_rl_ft.liveness.phase_file import PhaseRecord
@@ -27,7 +27,6 @@ from torchtitan_rl_ft.liveness.stalls import Part, StallLimits
 from torchtitan_rl_ft.platform.sglang_pulse import FILE_PREFIX, GENERATE
 from torchtitan_rl_ft.run_folder import ProcessId
 from torchtitan_rl_ft.storage.polling import read_small
-from torchtitan_rl_ft.supervisor.hang_limits import EngineTask, allowed_for_engine_s
 from torchtitan_rl_ft.supervisor.launchers.base import PlaceLost
 from torchtitan_rl_ft.supervisor.stall_watch import ANSWER_S, StallWatch
 
@@ -52,12 +51,11 @@ class EnginePulses:
         self._titles: dict[Engine, list[dict[ProcessId, str]]] = {}
 
     async def look(
-        self, engines: list[Engine], version: int, set_keys: Collection[str], passed_s: float
+        self, engines: list[Engine], version: int, allowed_s: float, passed_s: float
     ) -> None:
         """Give the watch the engines' current pulses, and mark at most one hung engine as dead.
 
-        `set_keys` are the limits of `[rollout]` that the user has set. Where one of them applies,
-        the engine is left to the prober, which enforces it.
+        No engine hangs before it has stalled for `allowed_s`.
         """
         self._engines = {engine.name: engine for engine in engines}
         self._titles = {e: titles for e, titles in self._titles.items() if e in engines}
@@ -72,7 +70,7 @@ class EnginePulses:
         self._looked.notify()
         for part in self._watch.parts.values():
             engine = self._engines[part.records[0].name]
-            late = self._watch.overdue(part, allowed_for_engine_s(_task_of(engine), set_keys))
+            late = self._watch.overdue(part, allowed_s)
             if late and not engine.dead_reason:
                 engine.mark_dead(await self._watch.report(part, part.suspects(), late))
                 return
@@ -163,14 +161,6 @@ async def _call(engine: Engine, record: PhaseRecord, *call: Any) -> Any:
 def _is_suspected(engine: Engine) -> bool:
     is_checked = engine.checking is not None and not engine.checking.done()
     return is_checked or engine.state is EngineState.SUSPECT
-
-
-def _task_of(engine: Engine) -> EngineTask:
-    """Say what the engine is doing, which decides which of the user's limits applies to it."""
-    finishes_requests = engine.in_flight and engine.loading is None
-    if engine.state in PROBED or finishes_requests:
-        return EngineTask.SERVE
-    return EngineTask.CHANGE_WEIGHTS if engine.up.is_set() else EngineTask.START
 
 
 def read_pulses(name: str, node: str, titles: Mapping[ProcessId, str]) -> list[PhaseRecord]:

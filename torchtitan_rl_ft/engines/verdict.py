@@ -80,9 +80,8 @@ class HealthLimits:
     life."""
     pass_s: float = LONGEST_PASS_S
     """The same limit for an engine whose scheduler keeps a core busy, but shows no other work."""
-    set_keys: tuple[str, ...] = ()
-    """The time limits of `[rollout]` that the user has set. They replace the stall watch's learned
-    limits."""
+    allowed_stall_s: float = 0.0
+    """The stall that the stall watch allows, whatever it has learned."""
 
     @property
     def share_s(self) -> float:

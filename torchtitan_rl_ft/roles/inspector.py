@@ -35,7 +35,7 @@ from torchtitan_rl_ft.reports.otel import export_events
 from torchtitan_rl_ft.rpc.server import RequestError, make_app, start
 from torchtitan_rl_ft.run_folder import RunFolder, start_count
 from torchtitan_rl_ft.supervisor.hang_detector import Learned
-from torchtitan_rl_ft.supervisor.hang_limits import allowed_for_role_s, hang_limit_s, job_limits
+from torchtitan_rl_ft.supervisor.hang_limits import hang_limit_s, job_limits
 from torchtitan_rl_ft.supervisor.launchers.base import PlaceLost
 from torchtitan_rl_ft.supervisor.launchers.node_calls import NodeCalls
 
@@ -132,6 +132,7 @@ def phases_of(resolved: Resolved) -> list[dict[str, Any]]:
     """The phases of all watched processes."""
     learned = Learned.read(resolved)
     limits, learned_s = job_limits(resolved, learned.finished), learned.limits_s
+    allowed_s = resolved.sections.recovery.allowed_stall_s
     found = []
     for record, node in _watched(resolved.run_folder):
         state = "unknown" if node else state_of(record.id)
@@ -139,9 +140,6 @@ def phases_of(resolved: Resolved) -> list[dict[str, Any]]:
         limit_s, origin = limits.of(record.key)
         if stopped and limits.silence_s < limit_s:
             limit_s, origin = limits.silence_s, "recovery.rank_silence_timeout_s"
-        allowed_s = allowed_for_role_s(
-            resolved, record, silent=stopped or not record.rank.isdigit()
-        )
         stall_s = hang_limit_s(learned_s.get(record.phase, limit_s), allowed_s, stopped=stopped)
         if stall_s < limit_s and (stopped or not record.waits):
             limit_s, origin = stall_s, LEARNED

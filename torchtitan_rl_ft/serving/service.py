@@ -193,7 +193,9 @@ class ServingService:
         """Use the health-check settings of a job that has attached."""
         changed = health.applied_to(self._rollout)
         self._rollout = self._shared.rollout = changed
-        limits = limits_of(changed, on_cpu=self._commands.on_cpu, set_keys=health.set_keys)
+        limits = limits_of(
+            changed, on_cpu=self._commands.on_cpu, allowed_stall_s=health.allowed_stall_s
+        )
         self._shared.prober.judge_by(limits)
 
     def _retry_parked(self) -> None:

@@ -32,7 +32,7 @@ from torchtitan_rl_ft.liveness.phase_limits import Overdue, judge
 from torchtitan_rl_ft.liveness.pulse import FOR_OTHERS
 from torchtitan_rl_ft.liveness.stalls import IDLE_PHASES, Part, StallLimits
 from torchtitan_rl_ft.storage.errors import unless_storage_fails
-from torchtitan_rl_ft.supervisor.hang_limits import allowed_for_role_s, job_limits
+from torchtitan_rl_ft.supervisor.hang_limits import job_limits
 from torchtitan_rl_ft.supervisor.launchers.base import Place, PlaceLost
 from torchtitan_rl_ft.supervisor.stall_watch import StallWatch, keep_looking
 
@@ -130,12 +130,8 @@ class HangDetector:
                 still = (o.record for o in part.seen if o.still_s > late.limit_s / 2)
                 due = [r for r in still if self._may_hold_up(r, observed.record)]
                 return part.suspects(due or [observed.record]), late
-        guilty = part.suspects()
-        if self._watch.overdue(part) is None:
-            return [], None
-        silent = guilty[0] in part.silent
-        allowed_s = max(allowed_for_role_s(self._job, r, silent=silent) for r in part.records)
-        return guilty, self._watch.overdue(part, allowed_s)
+        allowed_s = self._job.sections.recovery.allowed_stall_s
+        return part.suspects(), self._watch.overdue(part, allowed_s)
 
     def _may_hold_up(self, record: PhaseRecord, late: PhaseRecord) -> bool:
         return record.phase == late.phase or record.phase not in self._limits.waiting_s

@@ -123,11 +123,11 @@ class StallWatch:
         """Drop what `processes_of` has measured, so that it cannot count in a later check."""
         self._alone.get(name, {}).clear()
 
-    def overdue(self, part: Part, allowed_s: float = 0.0) -> Overdue | None:
+    def overdue(self, part: Part, allowed_s: float) -> Overdue | None:
         """Return the limit that the part has exceeded, with a reason in words, or None if it does
         not hang.
 
-        `allowed_s` is the stall that the user's keys allow (see hang_limits.py).
+        `allowed_s` is `recovery.allowed_stall_s`.
         """
         phase = part.suspects()[0].phase
         limit_s = hang_limit_s(part.limit_s, allowed_s, stopped=bool(part.stopped))

@@ -26,7 +26,7 @@ from torchtitan_rl_ft.config.resolve import Resolved, is_left_unset, names_recip
 from torchtitan_rl_ft.config.schema.keys import TITAN_SNAPSHOT, load_schema
 from torchtitan_rl_ft.config.sections import Sections
 from torchtitan_rl_ft.run_format import FORMAT
-from torchtitan_rl_ft.upgrade import tables
+from torchtitan_rl_ft.upgrade import allowed_stall, tables
 from torchtitan_rl_ft.upgrade.homes import homes_of
 from torchtitan_rl_ft.upgrade.names import translated
 
@@ -79,6 +79,11 @@ def _with_todays_keys(stored: dict[str, Any], origins: dict[str, Origin]) -> Val
     had = _Stored(stored)
     found = _later_keys() | {k: value(had) for k, value in tables.ADDED.items() if k not in had}
     found |= stored
+    if allowed_stall.KEY not in stored:
+        is_recipe = names_recipe(had["job.config_file"])
+        users = {k for k, o in origins.items() if o.is_users and not is_left_unset(o, is_recipe)}
+        if allowed_s := allowed_stall.allowed_s(had, users):
+            found[allowed_stall.KEY], origins[allowed_stall.KEY] = allowed_s, KEPT
     for key, merge in tables.MERGED.items():
         if key in merge.keys or key not in stored:
             found[key] = merge.value(*(had[old] for old in merge.keys))

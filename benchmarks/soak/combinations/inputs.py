@@ -19,7 +19,7 @@ from wrapped_models import make_wrapped
 JOB_FILE, MODEL = "job.toml", "model"
 
 FIXED_LIMITS = ("health_check_", "install_timeout", "init_timeout", "train_timeout")
-"""These keys of the debug job would replace the learned limits, which find a user's hangs."""
+"""These short limits of the debug job would find a hang before the learned limits do."""
 
 
 def write(combination: Combination, folder: Path) -> list[str]:

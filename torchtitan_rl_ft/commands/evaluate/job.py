@@ -24,6 +24,7 @@ _KEPT = re.compile(
     r"|rl\.(data_source|seed|reward|check_reward|isolate_|max_prompt_|samples_|groups_)"
     r"|rl\.eval_(?!interval)"
     r"|rollout\.(temperature|top_|stop|max_|eval_|engine_|health_|stream_|\w+_timeout)"
+    r"|recovery\.allowed_stall_s"
     r"|recovery\.(role_|phase_timeout_s|fork_server|storage_|rank_silence_|batch_wait_|below_|parked_)"
 )
 _KEPT_IF_TYPED = re.compile(r"rollout\.groups|observability\.status_|data\.shuffle")

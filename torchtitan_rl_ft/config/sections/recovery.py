@@ -159,14 +159,18 @@ class RecoverySection:
     """Skip the checkpoint after the final step. An early exit still saves."""
 
     # Hang detection ---------------------------------------------------------------------
+    allowed_stall_s: NonNegativeFloat = 0.0
+    """Seconds for which a rank, role or engine may do no work, even if the job has learned a
+    shorter limit (docs/reference/hangs.md). Fixed limits, such as phase_timeout_s, still apply."""
+
     enable_ft_package: bool = False
     """Turn on per-phase timeouts: phase_timeouts and calc_ft_timeouts. phase_timeout_s and
     rank_silence_timeout_s apply either way."""
 
     calc_ft_timeouts: Annotated[bool, Needs("recovery.enable_ft_package")] = False
-    """Start with the limits that the run's last job has learned (docs/reference/hangs.md), and use
-    learned limits even if phase_timeout_s or a collective's timeout is set. A phase that a rank has
-    finished before may then last 1.5 times phase_timeout_s, plus 15 s, without progress."""
+    """Start with the limits that the run's last job has learned (docs/reference/hangs.md). A phase
+    that a rank has finished before may then last 1.5 times phase_timeout_s, plus 15 s, without
+    progress."""
 
     phase_timeouts: Annotated[list[str], Needs("recovery.enable_ft_package")] = field(
         default_factory=list
@@ -176,8 +180,8 @@ class RecoverySection:
 
     phase_timeout_s: PositiveFloat = 600.0
     """Seconds without progress in a phase after which a rank is killed. A rank that waits for a
-    batch or a quorum gets that wait's own timeout plus a minute instead. If you do not set it, most
-    hangs are found much sooner (docs/reference/hangs.md)."""
+    batch or a quorum gets that wait's own timeout plus a minute instead. Most hangs are found much
+    sooner, unless you raise allowed_stall_s (docs/reference/hangs.md)."""
 
     rank_silence_timeout_s: PositiveFloat = 60.0
     """Seconds without a heartbeat after which a rank or role is killed, in any phase. This catches
