@@ -1,5 +1,6 @@
 """A job's processes import the code that it started with, whatever happens to the files."""
 
+import json
 import os
 import shutil
 import subprocess
@@ -15,10 +16,12 @@ import torchtitan_rl_ft
 from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.job import user_code
 from torchtitan_rl_ft.job.mirror.recipe import Recipe
+from torchtitan_rl_ft.plugins.nearby import MAX_BYTES, MAX_ENTRIES, MAX_FILES, MAX_FOLDERS
 from torchtitan_rl_ft.plugins.sources import Sources, copy_of
 from torchtitan_rl_ft.rollout.evaluation.series import series_of
 from torchtitan_rl_ft.run_folder import INPUTS_ENV
 
+HISTORY = Path("../../run/plugins/history.json")
 OLD = "V = 'old'\n"
 SPEC = "task/reward.py:f"
 PROJECT = {
@@ -232,6 +235,61 @@ def test_libraries_are_not_kept():
     assert list(Sources.load(start()).files) == [os.path.abspath("task/reward.py")]
 
 
+def test_a_file_that_was_never_imported_is_no_part_of_the_code(capsys):
+    reward = "import importlib\nf = lambda: importlib.import_module('graders.one').V"
+    write({"task/reward.py": reward, "task/graders/one.py": OLD, "task/plot.py": OLD})
+    first, recipe = start(), Recipe.of(job())
+    assert series_of(job(), []) == 0 and worker(first) == "old"
+    write({"task/plot.py": "V = 1", "task/new.py": "", HISTORY: "{}"})
+    assert user_code.changes(first, user_code.read(job())) == []
+    start(earlier=first)
+    assert capsys.readouterr().err == "" and HISTORY.read_text() == "{}"
+    assert Recipe.of(job()) == recipe and series_of(job(), []) == 0
+
+    write({"task/graders/one.py": "V = 'new'"})
+    assert user_code.changes(first, user_code.read(job())) == [f"{Path.cwd()}/task/graders/one.py"]
+
+
+def nearby(inputs):
+    return sorted(os.path.relpath(path, "task") for path in Sources.load(inputs).nearby)
+
+
+def test_the_copy_stops_at_folders_that_hold_no_code_of_the_user():
+    others = (
+        "venv/bin/activate_this.py",
+        "site-packages/six.py",
+        "torchtitan/train.py",
+        "runs/a/inputs/job-1/code/reward.py",
+        ".ipynb_checkpoints/reward-checkpoint.py",
+        "images/show.py",
+    )
+    wanted = ["beside.py", "graders/deep/two.py", "graders/one.py"]
+    write({f"task/{name}": OLD for name in ("reward.py", *others, *wanted)})
+    write({f"task/images/{n}.png": "" for n in range(MAX_ENTRIES)})
+    write({"task/table.py": "#" * (MAX_BYTES + 1)})
+    os.symlink("nowhere", "task/broken.py")
+    os.symlink("circle", "task/circle")
+    assert nearby(start()) == wanted
+
+
+def test_the_copy_takes_whole_folders_up_to_a_limit():
+    write({"task/reward.py": "", "task/b/deep/one.py": "", "task/b/one.py": ""})
+    write({f"task/a/{n}.py": "" for n in range(MAX_FILES)})
+    assert nearby(start()) == ["b/deep/one.py", "b/one.py"]
+
+
+def test_the_search_ends_among_many_folders_and_in_a_loop(monkeypatch):
+    write({"task/reward.py": "", "task/beside.py": ""})
+    os.symlink(".", "task/loop")
+    for n in range(MAX_FOLDERS + 50):
+        os.mkdir(f"task/run-{n}")
+    scandir, listed = os.scandir, []
+    monkeypatch.setattr(os, "scandir", lambda path: listed.append(path) or scandir(path))
+    inputs = start()
+    assert len([path for path in listed if "/task" in str(path)]) <= MAX_FOLDERS
+    assert nearby(inputs) == ["beside.py"]
+
+
 def test_digests_follow_the_kept_code_until_a_resume(monkeypatch, capsys):
     write(PROJECT)
     first, recipe = start(), Recipe.of(job())
@@ -239,7 +297,7 @@ def test_digests_follow_the_kept_code_until_a_resume(monkeypatch, capsys):
         released.setattr(Sources, "digest_of_rest", lambda *_: "")
         assert series_of(job(), []) == 0
     assert series_of(job(), []) == 0
-    write({"task/package/deeper.py": "V = 'new'", "../../run/plugins/history.json": "{}"})
+    write({"task/package/deeper.py": "V = 'new'", HISTORY: "{}"})
     with monkeypatch.context() as running:
         running.setenv(INPUTS_ENV, str(first))
         assert series_of(job(), []) == 0
@@ -249,4 +307,4 @@ def test_digests_follow_the_kept_code_until_a_resume(monkeypatch, capsys):
     monkeypatch.setenv(INPUTS_ENV, str(start(earlier=first)))
     assert capsys.readouterr().err.endswith(f"last one: {Path.cwd()}/task/package/deeper.py\n")
     assert series_of(job(), []) == 1
-    assert not Path("../../run/plugins/history.json").exists()
+    assert json.loads(HISTORY.read_text()) == {"fingerprint": ""}

@@ -22,7 +22,7 @@ from types import CodeType
 from typing import Any
 
 from torchtitan_rl_ft.files import read_if_exists, write_atomic
-from torchtitan_rl_ft.plugins.sources import Sources, copy_of, is_users, written_mark
+from torchtitan_rl_ft.plugins.sources import Sources, copy_of, is_users, used_mark, written_mark
 from torchtitan_rl_ft.run_folder import job_inputs
 
 logger = logging.getLogger(__name__)
@@ -103,6 +103,9 @@ class _Imports:
             compile(current, path, "exec", dont_inherit=True)  # never keep a half-saved file
             write_atomic(copy, current)
             return current
+        if path in self.sources.nearby:
+            with contextlib.suppress(OSError):  # without it, only the report of an edit is lost
+                used_mark(path, self.inputs).touch(0o600, exist_ok=False)
         if kept is not None and current not in (None, kept):
             logger.warning("%s has changed; this job runs %s", path, copy)
         return kept

@@ -1,5 +1,9 @@
 """Finds the user's source files behind plug-ins, without running them, and stores them for a job.
 
+A plug-in's code is what its import statements reach, and only that enters digests. The files near
+that code are stored too, in case it imports them by a computed name (nearby.py). They are ignored
+until it does.
+
 An environment's interpreter imports this module, so it must work on Python 3.10 without libraries.
 """
 
@@ -16,20 +20,18 @@ import re
 import sys
 import time
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from torchtitan_rl_ft.config.derived.plugin_spec import PluginSpec
 from torchtitan_rl_ft.files import read_if_exists
 from torchtitan_rl_ft.plugins import objects
 from torchtitan_rl_ft.plugins import settings as script_settings
+from torchtitan_rl_ft.plugins.nearby import files_near
 from torchtitan_rl_ft.storage.listing import glob
 
 FOLDER, INDEX = "code", "code.json"
-MAX_GUESSES = 300
-COMPUTED_IMPORT = re.compile(
-    rb"import_module|__import__|from_file_location|reload\(|sys\.modules|entry_point"
-)
+_USED = ".used"
 
 _STACK = {"sglang", "torch", "torchft", "torchtitan", "torchtitan_rl_ft", "transformers"}
 """Libraries even if they are installed as editable."""
@@ -54,6 +56,11 @@ def written_mark(path: str | Path, inputs: Path) -> Path:
     return Path(f"{copy_of(path, inputs)}.written")
 
 
+def used_mark(path: str | Path, inputs: Path) -> Path:
+    """A file that exists once the job has imported `path`, which is one of `Sources.nearby`."""
+    return Path(f"{copy_of(path, inputs)}{_USED}")
+
+
 @dataclass
 class Sources:
     """The user's code at one moment."""
@@ -65,6 +72,9 @@ class Sources:
 
     imported: dict[str, list[str]] = field(default_factory=dict)
     """By plug-in: all files that it reaches through import statements."""
+
+    nearby: list[str] = field(default_factory=list)
+    """The other files that a job has stored. `files` has only those that it has imported."""
 
     stubs: dict[str, str] = field(default_factory=dict)
     """The digest and the imports of each object of a script."""
@@ -89,19 +99,26 @@ class Sources:
         fields = dict(json.loads(read_if_exists(inputs / INDEX) or "{}"))
         fields.pop("variables", None)  # of release 0.5.0
         stored = cls(**fields)
-        copies = filter(Path.is_file, glob(inputs / FOLDER, "**/*.py"))  # also those kept later
-        paths = {*stored.files, *(f"/{copy.relative_to(inputs / FOLDER)}" for copy in copies)}
+        folder, nearby = inputs / FOLDER, set(stored.nearby)
+        copies = {f"/{copy.relative_to(folder)}" for copy in glob(folder, "**/*.py*")}
+        later = (path for path in copies - {*stored.files} if path.endswith(".py"))
+        paths = {path for path in stored.files if path not in nearby or path + _USED in copies}
+        paths.update(path for path in later if copy_of(path, inputs).is_file())
         stored.files = {path: read_if_exists(copy_of(path, inputs)) or b"" for path in paths}
         return stored
 
     def write(self, inputs: Path) -> None:
-        for path, source in self.files.items():
+        """Store these files, and those near them."""
+        kept = replace(self, files=dict(self.files))
+        near = files_near((path for paths in self.imported.values() for path in paths), is_users)
+        kept.nearby = list(kept.read(path for path in near if path not in self.files))
+        for path, source in kept.files.items():
             copy = copy_of(path, inputs)
             copy.parent.mkdir(parents=True, exist_ok=True)
             os.close(os.open(copy, os.O_CREAT | os.O_WRONLY, 0o600))
             copy.write_bytes(source)
-        hashes = {path: hashlib.sha256(source).hexdigest() for path, source in self.files.items()}
-        (inputs / INDEX).write_text(json.dumps(vars(self) | {"files": hashes}, indent=1))
+        hashes = {path: hashlib.sha256(source).hexdigest() for path, source in kept.files.items()}
+        (inputs / INDEX).write_text(json.dumps(vars(kept) | {"files": hashes}, indent=1))
 
     def add(self, spec: PluginSpec) -> str:
         """Read a plug-in's files unless that is done, and return its key. Unreadable files are left
@@ -136,7 +153,7 @@ class Sources:
 
 
 class _Walk:
-    """Follows the imports of one plug-in. A file too many does no harm."""
+    """Follows the import statements of one plug-in."""
 
     def __init__(self, sources: Sources, spec: PluginSpec) -> None:
         self._sources, self._spec = sources, spec
@@ -163,9 +180,6 @@ class _Walk:
             for file in imported:
                 bases = [*Path(file).parents[:4], Path.cwd()]
                 self._added.update(_search_folders(self._sources.files[file], bases))
-        guesses = dict.fromkeys(str(guess) for file in imported for guess in self._guesses(file))
-        new = [guess for guess in guesses if guess not in self._sources.files and is_users(guess)]
-        self._follow(list(read(new[:MAX_GUESSES])))
         return named, imported
 
     def _with_neighbours(self, roots: list[str]) -> list[str]:
@@ -204,29 +218,6 @@ class _Walk:
             if not any(_locate(top, [folder])) and str(folder / top) not in self._sources.absent:
                 self._sources.absent.append(str(folder / top))
         return list(filter(is_users, files + added))
-
-    def _guesses(self, file: str) -> Iterator[Path]:
-        """What an import by a computed name may mean: a neighbour, or what a string begins."""
-        source = self._sources.files[file]
-        if not COMPUTED_IMPORT.search(source):
-            return
-        searched = {Path(file).parent, *self._own, *self._added, *self._path}
-        folders = [folder for folder in sorted(searched) if is_users(folder)]
-        for text in dict.fromkeys(_strings(_parse(source))):
-            stem = text[:-3] if text.endswith(".py") else text.lstrip(".").replace(".", "/")
-            for path in (folder / stem for folder in folders if stem.strip("/")):
-                if path.name in _names_in(path.parent):
-                    yield from _locate(path.name, [path.parent])
-                    yield from _modules_in(path)
-                elif "/" in stem.strip("/") or stem.endswith("_"):
-                    yield from _modules_in(path.parent, path.name)
-        yield from _modules_in(Path(file).parent)
-
-
-def _modules_in(folder: Path, start: str = "") -> Iterator[Path]:
-    for name in sorted(_names_in(folder)):
-        if name.startswith(start) and "." not in name:
-            yield from _locate(name, [folder])
 
 
 @functools.cache
@@ -270,7 +261,7 @@ def _search_folders(source: bytes, bases: list[Path]) -> Iterator[Path]:
 
 
 def _strings(node: ast.AST) -> Iterator[str]:
-    """Those that may be part of a path or of a module's name, in their written order."""
+    """Those that may be part of a path, in their written order."""
     if isinstance(node, ast.Constant) and isinstance(node.value, str):
         yield from re.findall(r"^[\w./~-]{1,200}(?=$|[:{%])", node.value)
     with contextlib.suppress(RecursionError):
