@@ -60,8 +60,8 @@ python -m benchmarks.pages              # regenerate this page from benchmarks/r
 
 Every benchmark takes `--quick` for a short run, and `--out` for its result file (a folder for the
 simulator). It prints more figures than this page shows, and compares them with targets that we set.
-With `--verify`, it exits with 1 if it misses one. The list also has benchmarks of single parts,
-such as the weight transfer, which have no section here."""
+With `--verify`, it exits with 1 if it misses one. A few benchmarks have no section here,
+because another page gives their figure."""
 
 
 def page(folder: Path = RESULTS) -> str:

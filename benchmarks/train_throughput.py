@@ -25,8 +25,9 @@ import time
 from pathlib import Path
 from typing import Any
 
+import psutil
+
 from benchmarks import ROOT
-from benchmarks.common.served import tree_cpu_s
 from benchmarks.report import Aim, also_written_to, finish, options
 
 from torchtitan_rl_ft.host.ports import free_port
@@ -37,6 +38,10 @@ NOT_COUNTED = "wait_batch", "publish"
 # prompt groups, samples per group, longest answer; steps of about 0.05 s and over 1 s
 SIZES = {"small": (4, 4, 8), "large": (24, 32, 120)}
 WARM_UP_STEPS = 2
+
+
+def _tree_cpu_s(root: psutil.Process) -> float:
+    return sum(sum(p.cpu_times()[:2]) for p in (root, *root.children(recursive=True)))
 
 
 def keys(size: tuple[int, int, int]) -> dict[str, object]:
@@ -68,12 +73,12 @@ def ours(folder: Path, steps: int, size: tuple[int, int, int]) -> list[dict[str,
         place = only_rank() | {"TORCHTITAN_RL_FT_REPLICA_ID": "0"}
         run._spawn("trainer-0", [(["-m", "torchtitan_rl_ft.trainer.entry"], place)])
         run.wait_for(run.metrics, "the first commit")
-        lighthouse = run.processes["lighthouse"][0].pid
-        began_s, used_s = time.monotonic(), tree_cpu_s(lighthouse)
+        lighthouse = psutil.Process(run.processes["lighthouse"][0].pid)
+        began_s, used_s = time.monotonic(), _tree_cpu_s(lighthouse)
         codes = run.wait_exit("trainer-0", timeout_s=300)
         if codes != [0]:
             raise SystemExit(run.logs())
-        busy = (tree_cpu_s(lighthouse) - used_s) / (time.monotonic() - began_s)
+        busy = (_tree_cpu_s(lighthouse) - used_s) / (time.monotonic() - began_s)
         rows = run.metrics()[WARM_UP_STEPS:]
     return [
         {phase: 1000 * row[f"time/{phase}_s"] for phase in (*PLAIN, *ADDED, *NOT_COUNTED)}

@@ -1,7 +1,7 @@
 """A virtual environment, and the two installers that can fill it.
 
 uv is preferred because a fresh clone reached its first training step in 93 s with it, and in 379 s
-with pip, in one pair of trials (`python -m benchmarks.install`).
+with pip, in one pair of trials.
 """
 
 from __future__ import annotations

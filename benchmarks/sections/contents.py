@@ -65,7 +65,6 @@ FIT = Question(
         Section("GPU memory", fit.gpu_memory, ("gpu_traces",)),
         Section("Heals and checkpoints with LoRA", fit.lora_state, ("lora",)),
         Section("The load on the head", fit.head, ("real_size",)),
-        Section("Large data sets", fit.data_sets, ("data_loading",)),
     ),
 )
 LEARNING = Question(

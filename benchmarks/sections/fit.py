@@ -5,7 +5,7 @@ from __future__ import annotations
 from statistics import fmean
 
 from benchmarks.sections.result import Result
-from benchmarks.sections.text import count, markdown_table, mean_of, span
+from benchmarks.sections.text import count, markdown_table, mean_of
 
 
 def headline(r: Result) -> str:
@@ -83,21 +83,4 @@ def head(r: Result) -> list[str]:
         batches: {r.value("ledger_problems")}. CPU times differ between runs by a tenth or more, and
         leave out Ray's. Later batches cost serving more than this first one, because it then
         spreads their prompt groups over the engines from the start.""",
-    ]
-
-
-def data_sets(r: Result) -> list[str]:
-    most = max(file["rows"] for file in r.figures["files"])
-    files = [file for file in r.figures["files"] if file["rows"] == most]
-    few_paths, few_embedded, paths, embedded = r.figures["images"]
-    return [
-        f"""A job opens {most:,} rows of JSONL, JSON, CSV or Parquet in
-        {span((file["first_s"] for file in files), ".0f")} s of CPU time, with at most
-        {max(file["private_mb"] for file in files)} MB of private memory. Opening them again takes
-        at most {max(file["again_s"] for file in files):.1f} s.""",
-        f"""With {few_paths["rows"]:,} and {paths["rows"]:,} images of 28 kB each, its resident
-        memory peaks at {few_paths["resident_mb"]} and {paths["resident_mb"]} MB if they are files,
-        and at {few_embedded["resident_mb"]} and {embedded["resident_mb"]} MB if they are in
-        Parquet. Checking and copying the larger set takes
-        {span((paths["first_s"], embedded["first_s"]), ".0f")} s.""",
     ]

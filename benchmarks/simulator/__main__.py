@@ -117,7 +117,7 @@ def validate(console: Console, live: Path) -> list[Comparison]:
         console.print(f"no live results to validate against: {live} does not exist")
         return []
     except LiveResultsInvalid as e:
-        raise SystemExit(f"live results: {e}; run benchmarks/ettr_live.py again") from e
+        raise SystemExit(f"live results: {e}; run benchmarks.ettr_live again") from e
     report.print_validation(console, comparisons)
     return comparisons
 

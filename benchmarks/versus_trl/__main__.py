@@ -65,12 +65,12 @@ from benchmarks import ROOT, report
 from benchmarks.common.learning import example_job, series
 from benchmarks.common.learning.record import Run
 from benchmarks.common.live.trace import TraceFault
-from benchmarks.fault_cost import step_parts
 from benchmarks.versus_trl import (
     figures,
     import_floor,
     install,
     loads,
+    step_parts,
     stock_kernels,
     tables,
     trl_side,

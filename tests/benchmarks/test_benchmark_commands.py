@@ -1,6 +1,5 @@
 """The list of benchmarks and their common options."""
 
-import os
 import subprocess
 import sys
 
@@ -9,11 +8,8 @@ import pytest
 from benchmarks import ROOT
 from benchmarks.common.catalog import FOLDER, summaries
 
-ALIASES = {"partials", "run_trace", "streaming", "weight_handover"}
 PARTS = [
-    *(f"overhead --part {part}" for part in sorted(ALIASES - {"weight_handover"})),
     "large_job --part export",
-    "publish_latency --part weight_handover",
     "real_size --part faults",
     "semi_sync --part rounding",
 ]
@@ -27,20 +23,16 @@ def listing(*words):
 def test_the_list_has_every_benchmark_and_needs_no_installed_package():
     lines = listing().stdout.partition("\n\n")[0].splitlines()
     assert all(line.endswith(".") and len(line) <= 100 for line in lines)
-    modules = {p.stem for p in FOLDER.glob("[a-z]*.py")} - {"benchmarks", "pages", "report"}
+    modules = {p.stem for p in FOLDER.glob("[a-z]*.py")} - {"pages", "report"}
     modules |= {p.parent.name for p in FOLDER.glob("*/__init__.py")} - {"common", "sections"}
-    assert {line.split()[0] for line in lines} == modules - ALIASES | {"fault_cost.lone_group"}
+    assert {line.split()[0] for line in lines} == modules - {"fault_cost"} | {
+        "fault_cost.lone_group"
+    }
 
 
 def test_a_name_as_an_argument_is_refused_with_the_right_command():
     done = listing("soak", "--quick")
     assert done.returncode == 2 and "python -m benchmarks.NAME" in done.stderr
-
-
-def test_a_benchmark_also_runs_as_a_script(tmp_path):
-    env = {key: value for key, value in os.environ.items() if key != "PYTHONPATH"}
-    command = [sys.executable, FOLDER / "streaming.py", "--help"]
-    assert b"--rounds" in subprocess.check_output(command, cwd=tmp_path, env=env)
 
 
 HELP_OF_EACH = """
@@ -56,7 +48,7 @@ for command in sys.argv[1:]:
 @pytest.mark.timeout(300)
 def test_every_benchmark_takes_the_common_options():
     """In another process, because some benchmarks patch libraries when they are imported."""
-    commands = [*summaries(), *ALIASES, *PARTS]
+    commands = [*summaries(), *PARTS]
     program = [sys.executable, "-c", HELP_OF_EACH, *commands]
     helps = subprocess.check_output(program, cwd=ROOT, text=True).split("usage: ")[1:]
     for command, text in zip(commands, helps, strict=True):

@@ -1,4 +1,4 @@
-"""The figures that benchmarks/overhead computes from its jobs."""
+"""The figures that benchmarks/overhead.py computes from its jobs."""
 
 import json
 import sys
@@ -6,9 +6,8 @@ import sys
 import httpx
 import pytest
 
-from benchmarks import train_throughput
-from benchmarks.overhead import __main__ as overhead
-from benchmarks.overhead.__main__ import figures, receiving
+from benchmarks import overhead, train_throughput
+from benchmarks.overhead import figures, receiving
 
 STEP = {"step": 2.0, "seal": 0.03, "report": 0.01, "monitoring": 0.04, "rollout": 0.2}
 STEP["engine_check"] = 0.02  # a part of the seal

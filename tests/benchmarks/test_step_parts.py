@@ -2,8 +2,7 @@
 
 from types import SimpleNamespace
 
-from benchmarks.fault_cost import step_parts
-from benchmarks.step_profile import parts_table
+from benchmarks.versus_trl import step_parts
 
 STEP = [
     (4, "install", "", 2000),
@@ -18,20 +17,20 @@ STEP = [
 ]
 
 
-def test_the_proof_has_its_own_row_and_counts_towards_the_aim():
+def test_the_proof_has_its_own_row():
     events = [
         SimpleNamespace(mono_s=20 * n + at_s, kind=kind, phase=phase, data={"prove_ms": ms})
         for n in range(4)
         for at_s, kind, phase, ms in STEP
     ]
     parts = step_parts.seconds(events)
-    assert [parts[name] for name in step_parts.FIXED] == [[2, 2], [1, 1], [3, 3]]
+    fixed = "publish and load", "gradient sum", "weight proof"
+    assert [parts[name] for name in fixed] == [[2, 2], [1, 1], [3, 3]]
     assert step_parts.total(parts, parts) == [20, 20]
-    assert step_parts.aims(step_parts.percents(parts))["fixed_costs_percent"].value == 30
-    assert "| publish, load and sum | 3.00" in parts_table({"now": parts})
+    assert step_parts.total(step_parts.percents(parts), fixed) == [30, 30]
 
 
-def test_the_hand_over_is_all_but_generation_and_training():
+def test_a_colocated_step_has_its_own_parts():
     step = [
         (1, "serving", "publish", ""),
         (2, "serving", "memory", "take"),
@@ -51,4 +50,3 @@ def test_the_hand_over_is_all_but_generation_and_training():
     ]
     parts = step_parts.seconds(events, step_parts.COLOCATED_ENDS)
     assert [s for [s] in parts.values()] == [1, 1, 1, 2, 5, 2, 7, 1]
-    assert step_parts.total(parts, step_parts.HAND_OVER) == [8]

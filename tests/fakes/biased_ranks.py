@@ -11,11 +11,11 @@ import sys
 from pathlib import Path
 
 import torch
+from context_ranks import build, config_of, on_ranks
 from family_gradients import BATCH, ROW, SAMPLES
 from hf_models import make_model, transformers_model
 from moe_models import make_moe
 
-from benchmarks.common.context_ranks import build, config_of, on_ranks
 from torchtitan_rl_ft.export.merging import unstack
 from torchtitan_rl_ft.models.lora import Lora, select_modules
 from torchtitan_rl_ft.trainer.lora import Adapter

@@ -12,11 +12,11 @@ from pathlib import Path
 
 import numpy as np
 import torch
+from context_ranks import build, config_of, on_ranks
 from family_gradients import BATCH, SAMPLES
 from torchtitan.distributed.activation_checkpoint import FullAC, SelectiveAC
 from wrapped_models import make_wrapped, released_class
 
-from benchmarks.common.context_ranks import build, config_of, on_ranks
 from torchtitan_rl_ft.models.families import read_architecture
 from torchtitan_rl_ft.trainer.losses.packed_loss import packed_loss
 from torchtitan_rl_ft.trainer.losses.packing import pack, plan_rows

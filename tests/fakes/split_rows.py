@@ -14,6 +14,7 @@ from unittest import mock
 
 import numpy as np
 import torch
+from context_ranks import build, config_of, on_ranks
 from family_gradients import BATCH, BRANCHES, ROW
 from hf_models import make_model
 from moe_models import make_moe
@@ -25,7 +26,6 @@ from torchtitan.distributed.activation_checkpoint import FullAC, SelectiveAC
 from torchtitan.models.common.attention import FlexAttention
 from wrapped_models import CONFIGS, make_wrapped
 
-from benchmarks.common.context_ranks import build, config_of, on_ranks
 from torchtitan_rl_ft.models.tiny import TinySpec, make_tiny_model
 from torchtitan_rl_ft.platform import compiling
 from torchtitan_rl_ft.trainer.losses.logprobs import row_logprobs

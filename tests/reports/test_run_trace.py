@@ -328,7 +328,7 @@ def test_100k_samples_take_seconds_and_little_memory(tmp_path: Path) -> None:
             yield from decode_all(history.events)
             history.events.clear()
 
-    steps = 10  # 10k samples here; benchmarks/run_trace.py has the rest
+    steps = 10  # 10k samples
     start_s = time.process_time()
     report = write_trace(tmp_path / "t.json.gz", events(steps), [], {})
     took_s = time.process_time() - start_s

@@ -1,7 +1,7 @@
 """The pool of engine slots: standby promotion, the target version, and `rollout.min_engines`.
 
 With a tiny model, a standby engine served the current weights 0.4 s after a kill, and a new engine
-after 8 s (`python -m benchmarks.engine_recovery`).
+after 8 s.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Estimates the peak memory of a trainer rank from the model's dimensions.
 
-tests/cuda/test_memory_estimates.py compares the estimates with traces of PyTorch's CUDA allocator,
-and `python -m benchmarks.memory_estimate` with real jobs on the CPU, where they were 0.99 to 1.32
-times the peaks. What a GPU holds outside that allocator is an allowance, not a measurement.
+tests/cuda/test_memory_estimates.py compares the estimates with traces of PyTorch's CUDA allocator.
+In real jobs on the CPU, they were 0.99 to 1.32 times the peaks. What a GPU holds outside that
+allocator is an allowance, not a measurement.
 """
 
 from __future__ import annotations

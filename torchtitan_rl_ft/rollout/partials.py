@@ -6,8 +6,7 @@ finished turns of episodes with an environment. `PartialGroup` holds them in mem
 
 The interval between chunks (`recovery.partial_interval_tokens`) trades the tokens that a fault
 loses against CPU time. Rollout and serving together used 7 µs per token without these writes, 10 µs
-with an interval of 256 tokens, and 31 µs with one of 16
-(`python -m benchmarks.overhead --part partials`).
+with an interval of 256 tokens, and 31 µs with one of 16.
 """
 
 from __future__ import annotations

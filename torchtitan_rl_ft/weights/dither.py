@@ -6,7 +6,7 @@ own fixed threshold instead: an update of a tenth of the resolution moves a tent
 Dimension key: O outputs, I inputs.
 
 In the first steps of a LoRA job, a bfloat16 engine received 14 % of the update with rounding to
-nearest, and all of it this way (`python -m benchmarks.bfloat16`).
+nearest, and all of it this way.
 """
 
 from __future__ import annotations

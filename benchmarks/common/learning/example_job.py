@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import math
-import subprocess
 import time
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from benchmarks import ROOT
 from benchmarks.common.learning.record import Evaluation, Kill, Run, Step
 from benchmarks.common.live.driver import PRETRAINED, SUPERVISOR, Job, TimedJob, injecting
 from benchmarks.common.live.trace import TraceFault
@@ -36,14 +34,6 @@ def resolved(arguments: Sequence[str], config: str = PRETRAINED) -> Resolved:
     return resolve(["--job.config_file", config, *arguments])
 
 
-def package_of(commit: str, folder: Path) -> Path:
-    """Extract torchtitan_rl_ft as of `commit` into the new `folder`, for `run`."""
-    folder.mkdir(parents=True)
-    command = ["git", "-C", str(ROOT), "archive", commit, "torchtitan_rl_ft"]
-    subprocess.run(["tar", "-xC", folder], input=subprocess.check_output(command), check=True)
-    return folder
-
-
 def run(
     folder: Path,
     arguments: Sequence[str],
@@ -51,11 +41,9 @@ def run(
     target: float = math.inf,
     outputs: Sequence[str] = ("--export.final", "false"),
     config: str = PRETRAINED,
-    package: Path | None = None,
 ) -> Run:
     """Train to the last step, or until an evaluation reaches the accuracy `target`. A job whose
-    supervisor is killed is resumed at once. `outputs` are arguments that choose its files.
-    `package` is a folder with another version of torchtitan_rl_ft, which then runs the job."""
+    supervisor is killed is resumed at once. `outputs` are arguments that choose its files."""
     folder.mkdir(parents=True)
     steps = resolved(arguments, config).get("training.steps")
     with (
@@ -63,8 +51,6 @@ def run(
         PeakMemory(MEMORY_INTERVAL_S) as memory,
         injecting(job, trace),
     ):
-        if package is not None:
-            job.import_from(package)
         driver = _Driver(job, [*arguments, "--recovery.disable_last_saving", *outputs], target)
         verdicts = judged(job, lambda: driver.drive(steps))["problems"]
         problems = [problem for found in verdicts.values() for problem in found]

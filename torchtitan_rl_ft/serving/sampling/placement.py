@@ -8,7 +8,7 @@ the moves.
 On a model of healthy SGLang engines, this rule generated a batch of an 8B model on 64 GPUs twice as
 fast as giving each prompt group to one engine, and within 6 % of the time with a perfectly even
 load (`python -m benchmarks.placement`). With two real engines on a CPU, the gain was within the
-noise (`python -m benchmarks.uneven_answers`).
+noise.
 """
 
 from __future__ import annotations

@@ -17,5 +17,5 @@ the trainer unaware of all this:
     row_part.py    a rank's tokens, and the sum of the ranks' results
 
 Each of two ranks needs 51 to 54 % of a single rank's activation memory, or up to 59 % if the heads
-must be padded (`python -m benchmarks.context_memory`).
+must be padded.
 """

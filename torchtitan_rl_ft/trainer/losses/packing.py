@@ -11,7 +11,7 @@ Each token attends to its ancestors (platform/packed_attention.py), so its hidde
 as in a row of its own. Dimension key: S positions, A answer tokens, C label channels.
 
 With 8 short answers per prompt, a packed row took a fifth of the time and memory of one row per
-sample on a CPU, with the same gradient (`python -m benchmarks.packed_rows`).
+sample on a CPU, with the same gradient.
 """
 
 from __future__ import annotations

@@ -15,9 +15,9 @@ Dimension key: B = 1 row, A answer tokens, V vocabulary, C label channels (`rows
 tensor without a suffix has the shape [B, A].
 
 A job uses `decoupled` by default, and so clips against the trainer's own log-probs. Against a
-bfloat16 engine's log-probs, rounding alone clipped 77 % of the tokens of a GSPO job
-(`python -m benchmarks.bfloat16`). The trust region is off by default, because the tiny model gained
-11 % less reward with it in short async runs (`python -m benchmarks.trust_region`).
+bfloat16 engine's log-probs, rounding alone clipped 77 % of the tokens of a GSPO job. The trust
+region is off by default, because the tiny model gained 11 % less reward with it in short async runs
+(`python -m benchmarks.trust_region`).
 """
 
 from __future__ import annotations

@@ -6,8 +6,8 @@ the duty to another, which writes the version again. On a cluster, the other gro
 the engines on their own nodes.
 
 An engine served 1 GB of new weights 1.3 s after the commit, verification included, which is as fast
-as a bare write to shared memory and a reload (`python -m benchmarks.publish_latency`). In a step of
-13 s on a CPU, publishing, loading and verifying took 6 % (`python -m benchmarks.step_profile`).
+as a bare write to shared memory and a reload. In a step of
+13 s on a CPU, publishing, loading and verifying took 6 %.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Which members of a quorum are gone, for a rank that is waiting for them.
 
 Noticing a loss saves the wait for a timeout: the surviving groups of a tiny model lost at most
-0.7 s in each of 33 kills (`python -m benchmarks.replica_loss`).
+0.7 s in each of 33 kills.
 """
 
 from __future__ import annotations

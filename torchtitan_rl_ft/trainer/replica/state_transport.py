@@ -11,7 +11,7 @@ The donor holds no lock while it sends. It can withdraw its offer at any time an
 train, so a frozen joiner never blocks it.
 
 Over loopback, this transport copied a state six times as fast as torchft's, and the joiner needed
-1 % of the state's size in further memory instead of 100 % (`python -m benchmarks.heal_speed`).
+1 % of the state's size in further memory instead of 100 %.
 """
 
 from __future__ import annotations

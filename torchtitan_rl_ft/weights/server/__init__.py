@@ -5,5 +5,5 @@ over UCX. A server only answers requests; serving (serving/policy/) decides what
 
 Publishing 1 GB into this server stopped the trainer for 0.3 s, against 3.2 s for the disk. On one
 host, a verified transfer matched a plain socket from 64 MB on; smaller ones were slower, and over
-TCP it had 0.1 to 1.1 times the socket's speed (`python -m benchmarks.weight_sync`).
+TCP it had 0.1 to 1.1 times the socket's speed.
 """

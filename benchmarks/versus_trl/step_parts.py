@@ -6,15 +6,10 @@ from collections import defaultdict
 from collections.abc import Collection, Mapping
 from itertools import pairwise
 
-from benchmarks.report import Aim
-
 from torchtitan_rl_ft.events.log import Event, Kind
 
 Parts = dict[str, list[float]]
 """A value for each step, by part."""
-
-MOVING = "publish and load", "gradient sum"
-FIXED = *MOVING, "weight proof"
 
 ENDS = {
     "publish and load": "loaded",
@@ -38,7 +33,6 @@ COLOCATED_ENDS = {
     "train": "phase report",
     "commit": Kind.COMMIT,
 }
-HAND_OVER = tuple(name for name in COLOCATED_ENDS if name not in ("generate", "train"))
 
 
 def seconds(events: list[Event], ends: Mapping[str, str] = ENDS) -> Parts:
@@ -70,7 +64,3 @@ def percents(parts: Parts) -> Parts:
         name: [round(100 * s / step_s, 2) for s, step_s in zip(values, steps_s, strict=True)]
         for name, values in parts.items()
     }
-
-
-def aims(shares: Parts) -> dict[str, Aim]:
-    return {"fixed_costs_percent": Aim.mean(total(shares, FIXED), 10)}

@@ -1,4 +1,4 @@
-"""Ranks and models for context parallelism, without a job. The tests use them too."""
+"""Ranks and models for context parallelism, without a job."""
 
 from __future__ import annotations
 

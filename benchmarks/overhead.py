@@ -1,7 +1,6 @@
 """The time that the journal and monitoring add to a training step.
 
     python -m benchmarks.overhead [--rounds 1] [--steps N] [--quick] [--verify] [--out FILE]
-    python -m benchmarks.overhead --part {partials,run_trace,streaming} [--help]
 
 There are two loads: a toy model with 1,024 samples per step, and SmolLM2-135M. Each runs as one
 sync job per round, with the journal, sample traces, the inspector, TensorBoard, OpenTelemetry to a
@@ -37,7 +36,7 @@ import psutil
 from benchmarks import ROOT
 from benchmarks.common.live.arms import GROUPS, LOADS
 from benchmarks.common.live.driver import CONFIG, PRETRAINED, SUPERVISOR, Job, TimedJob
-from benchmarks.report import Aim, finish, options, run_part, transport_of
+from benchmarks.report import Aim, finish, options, transport_of
 from benchmarks.soak.watch import Watch
 
 from torchtitan_rl_ft.events.log import Event, Kind
@@ -47,7 +46,6 @@ QUICK = ROOT / "outputs" / "overhead_quick.json"
 
 AIM_PERCENT = 2.0
 MONITORS = SUPERVISOR, "inspector"
-PARTS = "partials", "run_trace", "streaming"
 
 WARM_UP_STEPS = 1
 """Steps that are not measured. The measurement also waits until all groups train."""
@@ -222,7 +220,6 @@ def main() -> int:
     parser = options(__doc__)
     parser.add_argument("--rounds", type=int, default=1, help="jobs per load")
     parser.add_argument("--steps", type=int, help="measured steps per job (toy: 12, pretrained: 7)")
-    run_part(parser, {name: f"overhead.{name}" for name in PARTS})
     args = parser.parse_args()
     out = args.out or (QUICK if args.quick else RESULTS)
     if args.rounds < 1 or (args.steps is not None and args.steps < 1):
