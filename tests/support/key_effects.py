@@ -105,6 +105,7 @@ def write_inputs(folder):
     (folder / "pictures").mkdir()
     picture(1, 40, 40).save(folder / "pictures/a.png")
     rows = (folder / "rows.jsonl").read_text()
+    (folder / "western.jsonl").write_text(rows, "cp1252")
     (folder / "images.jsonl").write_text(rows.replace("{", '{"image": "a.png", '))
     (folder / "adapter").mkdir()
     settings = {"peft_type": "LORA", "r": 1, "lora_alpha": 2, "target_modules": ["q_proj"]}

@@ -637,6 +637,7 @@ def _open(
         answer_key=data.answer_key,
         ignore_columns=tuple(data.ignore_columns),
         encoding=data.encoding,
+        guess_text=data.guess_text,
         skip_bad_rows=data.skip_bad_rows,
         whole_rows=whole_rows,
         listed=len(paths_of(data.path)) > 1,

@@ -62,6 +62,8 @@ class ReadOptions:
     images: ImageOptions = field(default=ImageOptions(), repr=False)
     """Not in the `repr`, which names the rows that runs have kept."""
 
+    guess_text: bool = field(default=False, repr=False)
+
     def too_large(self) -> BadRow:
         return BadRow(
             f"the row is too large: the size limit is {self.max_row_bytes:,} bytes "

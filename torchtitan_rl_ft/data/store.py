@@ -90,7 +90,7 @@ def _uncached(
 
 def _cached(name: str, files: list[DataFile], options: ReadOptions, key: bytes) -> RowStore:
     named = [(f.name, f.path.absolute()) for f in files]
-    path = cache_path((name, named, options, options.images), ".rows")
+    path = cache_path((name, named, options, options.images, options.guess_text), ".rows")
 
     def with_pack(store: RowStore) -> RowStore:
         """Other settings, or a script's edited prompts, give the same images."""

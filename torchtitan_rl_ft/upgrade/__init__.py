@@ -7,6 +7,7 @@ get the same result in memory, through `run_format.from_upgrade`.
     later_keys.json      the keys that 0.1.0 lacked, with the values that its runs had in effect
     configuration.py     applies both to `config.resolved.json`
     allowed_stall.py     derives `recovery.allowed_stall_s` from the limits that a user had set
+    text_files.py        reads a stored run's data files as its release did
     folder.py            rewrites a run folder, and its format number last
 
 When you change something that runs store:

@@ -26,7 +26,7 @@ logger = logging.getLogger(__name__)
 
 INSTRUCTION = "Reason step by step, and put your final answer within \\boxed{}."
 DEFAULT_HELD_OUT = 100
-_OPTIONS = ReadOptions(max_row_bytes=64 << 20)
+_OPTIONS = ReadOptions(max_row_bytes=64 << 20, guess_text=True)
 _USUAL = Layout("problem", "answer")
 
 

@@ -141,6 +141,10 @@ class DataSection:
     encoding: str = ""
     """Encoding of all the job's text files, such as "cp1252", "gbk" or "utf-16". Empty: UTF-8."""
 
+    guess_text: bool = False
+    """Guess the encoding and compression of text files, and drop a CSV file's rows of totals. This
+    can garble text, so set it only for a run that began so."""
+
     skip_bad_rows: bool = False
     """Leave out unusable rows with a warning instead of refusing the data."""
 

@@ -23,6 +23,7 @@ from torchtitan_rl_ft.data.text import (
     refuse_utf8,
 )
 from torchtitan_rl_ft.data.values import decode
+from torchtitan_rl_ft.run_format import from_upgrade
 
 FORMATS = {
     **dict.fromkeys((".parquet", ".pq"), "Parquet"),
@@ -54,8 +55,9 @@ def is_columnar(file: DataFile) -> bool:
 
 def read_records(file: DataFile, options: ReadOptions, warnings: list[str]) -> Iterator[Record]:
     """Every row of a file, good or bad. Raises DataError if the file as a whole is unreadable."""
+    read = from_upgrade("text_files:read") if options.guess_text else _read
     try:
-        yield from _object_rows(file, options) if file.kind else _read(file, options, warnings)
+        yield from _object_rows(file, options) if file.kind else read(file, options, warnings)
     except (*_READ_ERRORS, MemoryError) as e:
         raise DataError(f"{file.name} cannot be read: {_reason(file, e)}") from e
 
@@ -85,9 +87,7 @@ def _read(file: DataFile, options: ReadOptions, warnings: list[str]) -> Iterator
     if start.startswith(MAGIC):
         yield from read_arrow(file, start, options.images)
         return
-    for pattern, what in _NOT_DATA.items():
-        if re.match(pattern, start):
-            raise DataError(f"{file.name} is {what}")
+    named = text_format(file, start)
     encoding = options.encoding or "UTF-8"
     refuse_utf8(file, start, encoding)
     with open_text(file, encoding) as text:
@@ -96,11 +96,20 @@ def _read(file: DataFile, options: ReadOptions, warnings: list[str]) -> Iterator
         raise DataError(
             f"{file.name} is neither {encoding} text nor Parquet or Arrow; {ENCODING_ADVICE}"
         )
-    named = FORMATS.get(data_suffix(file.path), "CSV")
     with open_text(file, encoding) as text:
         if named == "JSON" or looks_like_json(head):
             yield from read_json(file, text, head, options)
-        elif named == "CSV":
-            yield from read_csv(file, text, head, options, warnings)
         else:
-            raise DataError(f"{file.name} is {f'not in {named} format' if start else 'empty'}")
+            yield from read_csv(file, text, head, options, warnings)
+
+
+def text_format(file: DataFile, start: bytes) -> str:
+    """The format that a file's name suggests. Raises DataError if a file that begins with `start`
+    cannot be data in text."""
+    for pattern, what in _NOT_DATA.items():
+        if re.match(pattern, start):
+            raise DataError(f"{file.name} is {what}")
+    named = FORMATS.get(data_suffix(file.path), "CSV")
+    if named not in ("JSON", "CSV") and not looks_like_json(start.decode(errors="replace")):
+        raise DataError(f"{file.name} is {f'not in {named} format' if start else 'empty'}")
+    return named
