@@ -15,7 +15,7 @@ import pytest
 from data_files import jsonl, pairs, source, sums, turn, write
 
 from torchtitan_rl_ft.config.errors import ConfigError
-from torchtitan_rl_ft.data.formats import arrow_rows
+from torchtitan_rl_ft.data.formats import arrow_rows, json_rows
 
 PAIRS = [('A café, "large"\nor small?', "007"), ("When?", "2024-01-02")]
 ROWS = [{"question": q, "answer": a} for q, a in PAIRS]
@@ -222,7 +222,9 @@ def test_real_tabs_and_line_breaks_are_not_taken_for_latex(tmp_path):
     assert [p for p, _ in pairs(source(path))] == texts
 
 
-def test_a_row_of_an_array_has_its_line(tmp_path):
+@pytest.mark.parametrize("chunk", [1, 7, 64])
+def test_an_array_is_read_across_windows(tmp_path, monkeypatch, chunk):
+    monkeypatch.setattr(json_rows, "CHUNK", chunk)
     opened = source(write(tmp_path / "a.json", "// note\n" + json.dumps(ROWS * 9, indent=1)))
     assert pairs(opened) == PAIRS * 9
     assert opened.row(17).origin.endswith("a.json, line 71")

@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Iterator
+from itertools import chain, islice
 from typing import IO, Any
 
 import msgspec
@@ -17,8 +18,11 @@ from torchtitan_rl_ft.data.layout import is_prompt_column
 from torchtitan_rl_ft.data.records import BadRow, DataError, DataFile, ReadOptions, Record, excerpt
 from torchtitan_rl_ft.data.text import bounded_lines
 
+CHUNK = 1 << 20
+
 # Between rows: white space, commas, comment lines, Markdown fences and end-of-file marks.
 _FILLER = re.compile(r"(?:[\s,\ufeff\x1a]+|(?://|#|```)[^\n]*)*+")
+_NO_END = "the array has no closing ]; the file seems to be cut off"
 _DECODER = json.JSONDecoder(strict=False)
 
 
@@ -40,7 +44,7 @@ def read_json(file: DataFile, text: IO[str], head: str, options: ReadOptions) ->
         by_line = not first.rstrip().endswith(("{", "[")) and not rest.startswith('"')
     else:
         by_line = ".json" not in map(str.lower, file.path.suffixes)
-    return _lines(text, options) if by_line else _document(file, text.read(), options)
+    return _lines(text, options) if by_line else _document(file, text, options)
 
 
 def _lines(text: IO[str], options: ReadOptions) -> Iterator[Record]:
@@ -92,31 +96,40 @@ def _explain(error: Exception) -> str:
     return f"not valid JSON ({error.msg.removesuffix(' starting at')}) near {near}{hint}"
 
 
-def _document(file: DataFile, text: str, options: ReadOptions) -> Iterator[Record]:
+def _document(file: DataFile, text: IO[str], options: ReadOptions) -> Iterator[Record]:
     """An array of rows, a series of indented objects, or one object that holds all rows."""
-    in_array, count, line, counted, end = False, 0, 1, 0, 0
-    while (start := _after_filler(text, end)) < len(text):
-        line, counted = line + text.count("\n", counted, start), start
-        if text[start] == ("]" if in_array else "["):
-            in_array, end = not in_array, start + 1
-            continue
-        try:
-            value, end = _DECODER.raw_decode(text, start)
-        except (ValueError, RecursionError) as e:
-            line = getattr(e, "lineno", line)
-            raise DataError(f"{file.name}, line {line}: {_explain(e)}") from None
-        count += 1
-        is_all = count == 1 and not in_array and _after_filler(text, end) == len(text)
-        if is_all and (rows := _unwrap(value, options)):
+    values = _values(file, text)
+    match first := list(islice(values, 2)):
+        case [(_, only, False)] if rows := _unwrap(only, options):
             yield from (Record(i, _as_row(row), "row") for i, row in enumerate(rows, 1))
-        elif line == 1 and in_array:
-            yield Record(count, _as_row(value), "row")
-        else:
-            yield Record(line, _as_row(value))
-    if in_array:
-        raise DataError(
-            f"{file.name}, line {line}: the array has no closing ]; the file seems to be cut off"
-        )
+            return
+    for count, (line, value, in_array) in enumerate(chain(first, values), 1):
+        row = _as_row(value)
+        yield Record(count, row, "row") if line == 1 and in_array else Record(line, row)
+
+
+def _values(file: DataFile, text: IO[str]) -> Iterator[tuple[int, Any, bool]]:
+    """Each value or item of an array, with its line and whether it is an item. Only a window of
+    the text is in memory, which grows until the next value can be decoded."""
+    window, at, line, in_array = "", 0, 1, False
+    while True:
+        start = _after_filler(window, at)
+        try:
+            if window.startswith("]" if in_array else "[", start):
+                in_array, end = not in_array, start + 1
+            else:
+                value, end = _DECODER.raw_decode(window, start)
+                yield line + window.count("\n", at, start), value, in_array
+            line, at = line + window.count("\n", at, end), end
+        except (ValueError, RecursionError) as e:
+            if more := text.read(max(CHUNK, 4 * (len(window) - at))):
+                window, at = window[at:] + more, 0
+                continue
+            if start == len(window) and not in_array:
+                return
+            line += window.count("\n", at, getattr(e, "pos", start))
+            problem = _explain(e) if start < len(window) else _NO_END
+            raise DataError(f"{file.name}, line {line}: {problem}") from None
 
 
 def _unwrap(value: Any, options: ReadOptions) -> list[Any]:
