@@ -41,6 +41,7 @@ PATIENT = """
 KEYS = f"""{PATIENT}
     --rl.data_source gated_task:Numbers --rl.reward gated_task:reward --rl.groups_per_step {PROMPTS}
     --rollout.max_response_tokens 4 --optimizer.lr 2e-5 --checkpoint.interval 5
+    --rl.reward_concurrency 256
     --rl.eval_prompts 4 --rl.eval_interval 7 --recovery.drop_non_finite_batches
     --recovery.role_restart_window_s 2 --rollout.engine_restart_window_s 2
 """

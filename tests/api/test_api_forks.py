@@ -248,7 +248,7 @@ async def calls(setup, number):
         response = dict(text="", token_ids=[], finish_reason="stop")
         request = dict(spec=setup["specs"][0], prompt=prompt, responses=[response])
         request |= dict(prompt_ids=[], sample=0, step=0)
-        found.append((await worker.ask(request, 100))["scores"][0])
+        found.append((await worker.ask_overlapping(request, 100, lambda: None))["scores"][0])
     await worker.stop()
     return found
 

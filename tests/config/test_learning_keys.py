@@ -167,7 +167,7 @@ EFFECTS = {
     "environment.error_reward": Effect(
         samples,
         -5.0,
-        inputs={"rl.reward": "key_effects:fragile_reward", "environment.error_reward": "lowest"},
+        inputs={"rl.reward": "scores.py:fragile_reward", "environment.error_reward": "lowest"},
     ),
     "environment.tools": Effect(episode, "game.py:echo"),
     "environment.factory": Effect(episode, "game.py:Game"),

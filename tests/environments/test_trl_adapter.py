@@ -196,5 +196,5 @@ def test_verl_and_slime_rewards_get_the_whole_episode():
         )
 
     assert result(lambda solution_str: solution_str) == "all"
-    assert result(lambda extra_info: extra_info["num_turns"]) == 4
+    assert result(lambda solution_str, extra_info: extra_info["num_turns"]) == 4
     assert result(lambda args, sample: f"{sample.response} {sample.status}") == "all completed"

@@ -1,4 +1,7 @@
-"""A task with long answers. The reward of prompt i waits until the file $GATE has over i bytes."""
+"""A task with long answers. The reward of prompt i waits until the file $GATE has over i bytes.
+
+A job needs `rl.reward_concurrency`, or a call that waits would hold up those of earlier prompts.
+"""
 
 import asyncio
 import json

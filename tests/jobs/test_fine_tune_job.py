@@ -22,7 +22,7 @@ KEYS = f"""
     --training.steps {STEPS} --rl.groups_per_step {GROUPS} --rollout.max_response_tokens 12
     --rl.data_source templated:Chats --rl.reward templated:reward --rollout.max_prompt_tokens 12
     --rl.reward_timeout_s {2 * WAIT_S} --rl.eval_prompts 0 --rollout.retain_ttl 0
-    --training.seq_len 64
+    --training.seq_len 64 --rl.reward_concurrency 256
 """
 TASK = """
 import gated_task

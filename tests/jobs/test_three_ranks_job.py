@@ -20,7 +20,7 @@ KEYS = f"""
     --training.mixed_precision_param bfloat16 --activation_checkpoint.mode full
     --checkpoint.async_mode async --rollout.engines 1 --rollout.engine_args=--dtype=bfloat16
     --training.steps {STEPS} --rl.groups_per_step {GROUPS} --rollout.max_response_tokens 12
-    --rl.data_source gated_task:Numbers --rl.reward gated_task:reward
+    --rl.data_source gated_task:Numbers --rl.reward gated_task:reward --rl.reward_concurrency 256
     --rl.reward_timeout_s {WAIT_S} --rl.eval_prompts 0
 """
 

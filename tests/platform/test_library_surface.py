@@ -27,7 +27,6 @@ def table(text):
 # Our class, and the methods of a library that it overrides.
 OVERRIDES = table("""
 api.pickling:Pickler reducer_override
-api.copying:Copier reducer_override
 data.chat_template:_GenerationTag parse
 models.float32_head:Float32Head forward
 models.float32_head:_Float32Logits forward backward
@@ -171,6 +170,10 @@ opentelemetry/exporter/otlp/proto/http/_log_exporter/__init__.py _log_exporter
 
 OF_PYTHON = {"_asdict", "_clear", "_exit", "_fields", "_lru_cache_wrapper", "_replace"}
 OF_PYTHON |= {"_current_frames", "_getframe", "_run_exitfuncs", "set_start_method"}
+# What a fork of a script resets in asyncio and weakref. tests/api/test_api_forks.py uses each.
+OF_PYTHON |= {"_set_running_loop", "_selector", "_default_executor", "_ssock", "_csock"}
+OF_PYTHON |= {"_make_self_pipe", "_registry", "_registered_with_atexit"}
+OF_VERIFIERS = {"_as_error"}  # it has an interpreter of its own, in test_verifiers.py
 
 
 @pytest.fixture(scope="module")
@@ -267,7 +270,7 @@ def test_every_replaced_or_private_name_is_listed(modules):
                     mentioned.add(name)
     private = {name for name in mentioned - defined if re.match("_[^_]", name)}
     listed = set().union(*USED.values())
-    assert (private | replaced) - listed - OF_PYTHON == set()
+    assert (private | replaced) - listed - OF_PYTHON - OF_VERIFIERS == set()
     assert listed - mentioned - replaced == set()
 
 

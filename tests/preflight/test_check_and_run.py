@@ -123,6 +123,7 @@ def scene(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
     monkeypatch.syspath_prepend(harness.PLUGIN)
+    monkeypatch.setenv("PYTHONPATH", str(harness.PLUGIN), prepend=":")  # for the reward's worker
     monkeypatch.setattr(supervisor, "run_job", lambda *_: 0)
     harness.unpack(tmp_path)
     with contextlib.ExitStack() as stack:

@@ -15,7 +15,7 @@ KEYS = f"""
     --fault_tolerance.process_group_timeout_ms 15000 --fault_tolerance.heartbeat_timeout_ms 5000
     --recovery.replica_hash_interval 1 --rollout.engines 1 --rollout.health_check_timeout 30
     --training.steps {STEPS} --rl.groups_per_step {GROUPS} --rollout.max_response_tokens 12
-    --rl.data_source gated_task:Numbers --rl.reward gated_task:reward
+    --rl.data_source gated_task:Numbers --rl.reward gated_task:reward --rl.reward_concurrency 256
     --rl.reward_timeout_s {2 * WAIT_S} --rl.eval_prompts 0 --model.flavor hf
 """
 

@@ -21,6 +21,7 @@ rollout = {{engines = 1, max_prompt_tokens = 256, max_response_tokens = 48}}
 [rl]
 reward = "{FAKES}/gated_task.py:reward"
 reward_timeout_s = 600
+reward_concurrency = 256
 groups_per_step = {GROUPS}
 samples_per_prompt = 4
 """

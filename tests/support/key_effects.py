@@ -40,11 +40,20 @@ from torchtitan_rl_ft.samples import Sample
 PLAIN = {
     "model.hf_assets_path": "./model",
     "data.path": "rows.jsonl",
-    "rl.reward": "key_effects:reward",
+    "rl.reward": "scores.py:reward",
+    "rl.check_reward": False,  # these rewards ignore the answer, and some give no gradient
     "rl.groups_per_step": 3,
     "rl.samples_per_prompt": 4,
     "rollout.max_response_tokens": 12,
 }
+REWARDS = '''
+def reward(prompt, response):
+    """The same for all responses to every other prompt."""
+    return float(len(str(prompt.answer)) + prompt.index % 2 * len(response.text))
+
+def fragile_reward(prompt, response):
+    return 1 / (len(response.text) % 3)
+'''
 GAME = '''
 import time
 
@@ -84,6 +93,7 @@ def write_inputs(folder):
     make_tiny_model(folder / "other", 1, SPEC)
     make_moe(folder / "experts")
     (folder / "game.py").write_text(GAME)
+    (folder / "scores.py").write_text(REWARDS)
     splits = [f"sets/{subset}/{split}" for subset in "ab" for split in ("train", "test")]
     for name in ("rows", "more", *splits):
         rows = (
@@ -120,15 +130,6 @@ def write_inputs(folder):
 def job_of(folder, keys):
     keys = PLAIN | {"job.dump_folder": str(folder)} | keys
     return resolve([f"--{key}={shown(value)}" for key, value in keys.items()])
-
-
-def reward(prompt, response):
-    """The same for all responses to every other prompt."""
-    return float(len(str(prompt.answer)) + prompt.index % 2 * len(response.text))
-
-
-def fragile_reward(prompt, response):
-    return 1 / (len(response.text) % 3)
 
 
 def keep_odd(prompt, rewards):

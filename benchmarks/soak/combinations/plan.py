@@ -18,7 +18,7 @@ COMMON = """
     --optimizer.lr 1e-3 --rl.groups_per_step 2 --rollout.retain_ttl 0 --rl.reward gated_task:reward
     --rollout.max_response_tokens 6 --rollout.stream_interval_tokens 2
     --recovery.partial_interval_tokens 2 --rollout.cleanup_timeout 60
-    --rl.reward_timeout_s 300 --rollout.request_timeout_s 300
+    --rl.reward_timeout_s 300 --rollout.request_timeout_s 300 --rl.reward_concurrency 256
     --fault_tolerance.process_group_timeout_ms 10000 --fault_tolerance.heartbeat_timeout_ms 3000
 """
 EPISODES = """

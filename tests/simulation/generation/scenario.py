@@ -91,6 +91,7 @@ class Scenario:
                 eval_prompts=2 if self.eval_interval else 0,
                 eval_interval=self.eval_interval,
                 eval_samples_per_prompt=3,
+                check_reward=False,  # in a small job, every group may have equal rewards
             ),
             rollout=sections.RolloutSection(
                 engines=self.engines,

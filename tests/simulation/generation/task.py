@@ -80,8 +80,8 @@ class Game:
 
     recovery, mask, hosted_rewards, has_reward, first_ask = "replay", Mask([]), (), False, None
 
-    async def start(self, reset, fresh):
-        return self, await reset(self)
+    async def acquire(self, fresh):
+        return self
 
     async def reset(self, row, seed, expected):
         return row["prompt"], []
