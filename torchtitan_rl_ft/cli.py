@@ -24,6 +24,7 @@ from torchtitan_rl_ft.config.loading.command_line import Override
 from torchtitan_rl_ft.config.loading.toml_file import shipped
 from torchtitan_rl_ft.config.resolve import Resolved, resolve_overrides
 from torchtitan_rl_ft.config.sections import JobSection
+from torchtitan_rl_ft.config.stored import as_stored
 from torchtitan_rl_ft.config.urls import local_path, refuse_urls
 from torchtitan_rl_ft.exit_codes import ExitCode
 from torchtitan_rl_ft.host import caller, open_files
@@ -119,7 +120,7 @@ def _run(args: argparse.Namespace, overrides: list[Override]) -> int:
         caller.report(cause=cause)
         return ExitCode.REQUEUE
     caller.report(run_folder=str(resolved.run_folder.path))
-    _finish_rollback(resolved.run_folder)
+    _open_run(resolved.run_folder)
     on_ray = resolved.sections.cluster.on_ray
     if on_ray and args.role is not None and not is_supervised():
         raise ConfigError(
@@ -171,13 +172,13 @@ def _checked(resolved: Resolved, role: str | None, said: StartWarnings) -> Start
     """Run the first checks of a job, or of a role that is started by hand. Raises ConfigError,
     OSError."""
     from torchtitan_rl_ft.job import setup, user_code
-    from torchtitan_rl_ft.plugins import objects
     from torchtitan_rl_ft.preflight import table
     from torchtitan_rl_ft.preflight.start import Command, Start
+    from torchtitan_rl_ft.upgrade.script_settings import use_objects_of
 
     command = Command.RUN if role is None else Command.ROLE
     start = Start(resolved, command, role, extra_rules=[_chaos_problems], warnings=said)
-    objects.use_those_of(resolved.run_folder)
+    use_objects_of(resolved.run_folder)
     start.code = None if role else user_code.read(resolved)
     table.require(start)
     if role is not None:
@@ -238,7 +239,7 @@ def _check(args: argparse.Namespace, overrides: list[Override]) -> int:
             nodes=args.nodes,
             extra_rules=[_chaos_problems],
         )
-        _finish_rollback(start.job.run_folder)
+        _open_run(start.job.run_folder)
         check.main(start, say, all_keys=args.all_keys)
     return ExitCode.DONE
 
@@ -273,7 +274,7 @@ def _status(args: argparse.Namespace, overrides: list[Override]) -> int:
     with _session_errors(), ignore_broken_pipe():
         try:
             target = _target(args.target, overrides)
-            _finish_rollback(target.run_folder if target else None)
+            _open_run(target.run_folder if target else None)
             status.main_status(target, args.json)
         except (OSError, ConfigError) as e:
             if not (why := storage_failure(e)):
@@ -330,7 +331,7 @@ def _report(args: argparse.Namespace, overrides: list[Override]) -> int:
         folder = _default_run_folder()
     if not folder.path.is_dir():
         raise ConfigError(f"{folder.path} is not a run folder: there is no such directory")
-    _finish_rollback(folder)
+    _open_run(folder)
     if args.html is not None:
         return report.main_html(folder, args.html, args.json)
     if args.trace is not None:
@@ -367,7 +368,7 @@ def _samples(args: argparse.Namespace, overrides: list[Override]) -> int:
     from torchtitan_rl_ft.commands import samples
 
     folder = _default_run_folder() if args.run is None else RunFolder(args.run)
-    _finish_rollback(folder)
+    _open_run(folder)
     try:
         with ignore_broken_pipe():
             samples.main(folder, args)
@@ -381,7 +382,7 @@ def _export(args: argparse.Namespace, overrides: list[Override]) -> int:
     from torchtitan_rl_ft.export.checkpoint import export_checkpoint
     from torchtitan_rl_ft.export.writer import ExportError
 
-    _finish_rollback(RunFolder(args.run))
+    _open_run(RunFolder(args.run))
     try:
         step = export_checkpoint(
             args.run,
@@ -401,7 +402,7 @@ def _rollback(args: argparse.Namespace, overrides: list[Override]) -> int:
     from torchtitan_rl_ft.commands import rollback
 
     into = None if args.into is None else RunFolder(args.into)
-    _finish_rollback(folder := RunFolder(args.run))
+    _open_run(folder := RunFolder(args.run))
     return rollback.main(folder, args.to_step, into, dry_run=args.dry_run, yes=args.yes)
 
 
@@ -411,9 +412,13 @@ def _download(args: argparse.Namespace, overrides: list[Override]) -> int:
     return download.main(args.mirror, RunFolder(args.run), args.step)
 
 
-def _finish_rollback(folder: RunFolder | None) -> None:
-    """No command may see a run that is rolled back in part."""
-    if folder is not None and os.path.exists(folder.rollback):
+def _open_run(folder: RunFolder | None) -> None:
+    """No command may see a run of a newer format, or one that is rolled back in part."""
+    if folder is None:
+        return
+    with contextlib.suppress(OSError, ValueError):  # a command that needs the file reports it
+        as_stored(folder.resolved_config)
+    if os.path.exists(folder.rollback):
         from torchtitan_rl_ft.commands import rollback
 
         rollback.finish_interrupted(folder)

@@ -24,6 +24,7 @@ from torchtitan_rl_ft.rollout.dumps import load_dump
 from torchtitan_rl_ft.rollout.episode_state import End, Record
 from torchtitan_rl_ft.run_folder import RunFolder
 from torchtitan_rl_ft.trainer.train_dumps import load_train_dump
+from torchtitan_rl_ft.upgrade.folder import upgrade
 
 from .harness import edit_journal, read_lines
 from .in_process import InProcessWorkspace
@@ -76,6 +77,8 @@ def test_the_resolved_configuration(killed):
     kept = {f"{s}.{k}": value for s, keys in stored.items() for k, value in keys.items()}
     kept = {path: value for path, value in kept.items() if path not in DELETED}
     job = Resolved.read(killed.run)
+    if killed.release is SECOND:  # the only one that guessed the columns of a single file
+        kept |= {"data.prompt_key": "prompt", "data.answer_key": "answer"}
     assert {path: job.get(path) for path in kept} == kept
 
 
@@ -107,6 +110,7 @@ def test_the_plugin_history_leaves_it_to_the_journal_what_was_scored(
     path = killed.run / "plugins/history.json"
     stored = json.loads(path.read_text())
     monkeypatch.setattr(history, "code_fingerprint", lambda sections: stored["fingerprint"])
+    upgrade(RunFolder(killed.run))
     losses = history.Losses(path, Resolved.read(killed.run).sections, batches)
     assert stored["proven"] and losses.proven == bool(batches)
     assert losses.allows(4) and not losses.allows(5)  # one prompt group

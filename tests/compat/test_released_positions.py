@@ -9,6 +9,9 @@ from torchtitan_rl_ft.data.prompt_source import DatasetSource
 from torchtitan_rl_ft.models.tiny import make_tiny_model, tiny_tokenizer
 from torchtitan_rl_ft.plugins.protocols import PluginContext
 
+from .harness import edit_journal, unpack
+from .releases import FIFTH, FOURTH
+
 # What two releases stored after 8 prompts. 0e9b90f had skipped the rows with a URL.
 POSITION = {"seed": 0, "epoch": 0, "position": 8, "columns": ["prompt", "answer"], "commit": ""}
 OF_9A07DA2 = POSITION | {
@@ -24,18 +27,26 @@ OF_0E9B90F = POSITION | {
 
 
 @pytest.mark.parametrize(
-    ("position", "numbers"),
-    [(OF_9A07DA2, [18, 1, 10, 22, 20, 26, 28, 30]), (OF_0E9B90F, [20, 16, 0, 24, 14, 10, 36, 34])],
+    ("release", "position", "numbers"),
+    [
+        (FOURTH, OF_9A07DA2, [18, 1, 10, 22, 20, 26, 28, 30]),
+        (FIFTH, OF_0E9B90F, [20, 16, 0, 24, 14, 10, 36, 34]),
+    ],
     ids=["9a07da2", "0e9b90f"],
 )
-def test_a_stored_position_gives_the_next_prompts(tmp_path, monkeypatch, position, numbers):
+def test_a_stored_position_gives_the_next_prompts(
+    tmp_path, monkeypatch, release, position, numbers
+):
     monkeypatch.chdir(tmp_path)
+    unpack(tmp_path, release)
+    edit_journal(tmp_path, "UPDATE source SET cursor = ?", json.dumps(position))
     with open("rows.jsonl", "w") as rows:
         for n in range(40):
             url = f"https://shop.example/{n}.jpg" if n % 2 else None
             rows.write(json.dumps({"prompt": f"{n}>", "answer": "1", "image_url": url}) + "\n")
-    data = resolve(["--data.path=rows.jsonl", "--data.skip_bad_rows"]).sections.data
-    context = PluginContext(0, tiny_tokenizer(), make_tiny_model(tmp_path / "model", 0))
+    keys = ["--job.dump_folder=run", "--data.path=rows.jsonl", "--data.skip_bad_rows"]
+    data = resolve(keys).sections.data
+    context = PluginContext(0, tiny_tokenizer(), make_tiny_model(tmp_path / "tiny", 0))
     source = DatasetSource(data, context, 0)
     source.load_state_dict(position)
     assert [prompt.text for prompt in source.next(8)] == [f"{n}>" for n in numbers]

@@ -118,7 +118,7 @@ def test_a_run_of_an_earlier_release_is_told_that_it_keeps_the_base(monkeypatch)
     record.write_text(record.read_text().replace(',"kl_to_initial":true', ""))
     Path("run/model_metadata/weights.xxh3").unlink()  # so that the record is written again
     record_model(job(FROM), fresh=False)
-    assert "still refers to the base" in said(FROM, "--rl.kl_coef=0.1", rule=lora.warnings)[0]
+    assert "has referred to the base" in said(FROM, "--rl.kl_coef=0.1", rule=lora.warnings)[0]
     assert not said(FROM, rule=lora.warnings)
 
 

@@ -25,10 +25,12 @@ from torchtitan_rl_ft.config.sections.data import DataSection
 from torchtitan_rl_ft.config.sections.environment import EnvironmentSection
 from torchtitan_rl_ft.data.objects import stored_values
 from torchtitan_rl_ft.data.prompt_source import DatasetSource
+from torchtitan_rl_ft.events.log import EventList
 from torchtitan_rl_ft.images import decoding
 from torchtitan_rl_ft.images.marks import digest_of, marks_in
 from torchtitan_rl_ft.images.packs import read_image
 from torchtitan_rl_ft.job.inputs import freeze, remove_earlier_data
+from torchtitan_rl_ft.journal.store import Journal, NewGroup
 from torchtitan_rl_ft.models.tiny import tiny_tokenizer
 from torchtitan_rl_ft.plugins.protocols import PluginContext
 from torchtitan_rl_ft.rollout.plugins import open_source
@@ -205,17 +207,18 @@ def test_a_note_of_its_origin_leaves_the_only_image_column_seen(note):
     assert question(opened(stored({"shot": b64(RED), note: "gone.png"}))) == f"{R}q"
 
 
-def test_blank_items_keep_their_positions_except_in_a_released_run():
+def test_blank_items_keep_their_positions_except_with_all_images():
     data = DataSection(path=stored({"images": ["", "r.png"]}), shuffle=False)
     source = DatasetSource(data, CONTEXT, 0)
     assert (question(source), source.row(0).columns["images"]) == (f"{R}q", [None, R])
     assert question(opened(data.path, prompt_template="{prompt}{images}")) == f"q{R}"
+    source = opened(data.path, shuffle=False, images="all")
     source.load_state_dict(released_position({"prompt": "q", "images": [R]}) | {"position": 0})
     assert source.row(0).columns["images"] == [R]
 
 
 @pytest.mark.parametrize("form", ["object", "parquet", "disk"])
-def test_a_declared_mode_applies_except_in_a_released_run(form):
+def test_a_declared_mode_applies_except_with_all_images(form):
     grey = datasets.Image(mode="L")
     features = {"image": datasets.Image(mode="RGB"), "masks": datasets.List(grey)}
     data = datasets.Dataset.from_dict(
@@ -229,6 +232,7 @@ def test_a_declared_mode_applies_except_in_a_released_run(form):
     masks = [decoding.decode_as_stored(source.image(each.digest)).tobytes() for each in found]
     assert masks == [each.tobytes() for each in data[0]["masks"]] and question(source) == f"{B}q"
     released = released_position({"prompt": "q", "image": B, "masks": [R, R]})
+    source = opened(data if form == "object" else form, shuffle=False, images="all")
     source.load_state_dict(released | {"position": 0})
 
 
@@ -321,48 +325,53 @@ LINKED = [{"prompt": p, "image_url": "https://a.invalid/1.png" * (p == "b") or N
 MASKED = [{"prompt": p, "image": "r.png", "mask": "sub/b b.JPG"} for p in "ab"]
 
 
-@pytest.mark.parametrize("ahead", [False, True])
 @pytest.mark.parametrize(
-    ("family", "rows", "scanned", "second", "warning"),
+    ("family", "images", "rows", "scanned", "second", "warning"),
     [
-        ("llama", LINKED, LINKED, "b", "does not see 'image_url'"),
-        ("llama", LINKED, LINKED[::2], "c", "skipped 1 of 3"),
-        ("qwen3_5", MASKED, MASKED, "b", "this one began without them"),
+        ("llama", "none", LINKED, LINKED, "b", "does not see 'image_url'"),
+        ("llama", "all", LINKED, LINKED[::2], "c", "skipped 1 of 3"),
+        ("qwen3_5", "none", MASKED, MASKED, "b", "without data.images = 'none'"),
         (
             "qwen3_5",
+            "all",
             MASKED,
             [row | {"image": R, "mask": B} for row in MASKED],
             f"{R}{B}b",
-            "this run began so",
+            "without data.images = 'all'",
         ),
     ],
     ids=["text 0.3.0", "text 0.4.0", "vision 0.3.0", "vision 0.4.0"],
 )
-def test_a_released_run_keeps_its_prompts(family, rows, scanned, second, warning, ahead):
+def test_a_released_run_keeps_its_prompts(family, images, rows, scanned, second, warning):
     write_model(Path("model"), family)
-    data = DataSection(path=stored(*rows), skip_bad_rows=True, shuffle=False)
+    data = DataSection(path=stored(*rows), skip_bad_rows=True, shuffle=False, images=images)
     state = released_position(*scanned)
     for _ in range(2):  # the second time from this release's position
-        source = DatasetSource(data, CONTEXT, 0, state if ahead else None)
+        source = DatasetSource(data, CONTEXT, 0)
         source.load_state_dict(state)
         state = json.loads(json.dumps(source.state_dict()))
         assert source.next(1)[0].raw == second and warning in str(source.warnings)
+    with pytest.raises(ValueError, match=f"the run was started with data.images = '{images}'"):
+        opened(data.path, skip_bad_rows=True, shuffle=False).load_state_dict(state)
     stored(*rows, {"prompt": "new"})
     with pytest.raises(ValueError, match="the content has changed"):
         DatasetSource(data, CONTEXT, 0).load_state_dict(released_position(*scanned))
 
 
-def test_a_run_from_before_images_keeps_its_evaluation_prompts(monkeypatch):
+def test_a_run_from_before_images_keeps_its_evaluation_prompts():
     """Its training rows are the same under every rule. Its first job here trains no step."""
     write_model(Path("model"), "qwen3_5")
     rows, held_out = [{"prompt": "a"}, {"prompt": "b"}], stored({"image": "r.png"}, name="e.jsonl")
     keys = f"--data.path={stored(*rows)}", f"--data.eval_path={held_out}", "--job.dump_folder=run"
-    job = resolve([*keys, "--model.hf_assets_path=model"])
-    journal = Mock(cursor=lambda: json.dumps(released_position(*rows)))
-    monkeypatch.setattr("torchtitan_rl_ft.rollout.plugins.StoredRun", lambda _: journal)
-    job.write()
-    job.run_folder.resolved_config.write_text("{}")
+    path = resolve(keys := [*keys, "--model.hf_assets_path=model"]).write()
+    released = json.loads(path.read_text())
+    del released["format"], released["values"]["data"]["max_image_pixels"]
+    del released["values"]["data"]["images"]
+    path.write_text(json.dumps(released))
+    with Journal.open(Path("run/journal"), events=EventList()) as journal:
+        journal.issue([NewGroup({})], released_position(*rows))
     for _ in range(2):
+        job = resolve(keys)
         freeze(job)
         job.write()
         assert [each.raw for each in open_source(job.sections, CONTEXT).held_out(1)] == ["q"]
@@ -372,7 +381,7 @@ def test_a_released_run_keeps_the_bytes_of_a_drawn_image():
     grey = Image.new("L", (8, 6), 7)
     shown = mark(saved(grey.convert("RGB"), compress_level=1))
     rows = [{"prompt": prompt, "image": grey} for prompt in "ab"]
-    source = opened(rows, shuffle=False)
+    source = opened(rows, shuffle=False, images="all")
     source.load_state_dict(released_position(*(row | {"image": shown} for row in rows)))
     assert source.next(1)[0].raw == f"{shown}b"
 

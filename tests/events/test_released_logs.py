@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 from released_figures import CASES, figures, read_lines, recorded, unpack, write_lines
 
-from torchtitan_rl_ft.compat.released_logs import upgrade
 from torchtitan_rl_ft.events.log import read_events
+from torchtitan_rl_ft.upgrade.events import implied_fields
 
 TEXT = {"cause", "reason", "outcome", "phase", "notes"}
 """Keys whose values are sentences. Their wording may change."""
@@ -79,7 +79,7 @@ def test_rewording_every_cause_changes_no_figure(tmp_path):
     run = unpack("chaos", tmp_path)
     lines = read_lines(run)
     for n, (line, event) in enumerate(zip(lines, read_events(run / "events.jsonl"), strict=True)):
-        line["data"] = event.data | upgrade(event)
+        line["data"] = event.data | implied_fields(event)
         if "cause" in line:
             line["cause"] = f"sentence {n}"
     write_lines(run, lines)

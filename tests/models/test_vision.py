@@ -12,7 +12,7 @@ from vision_models import FAMILIES, Reference, make_vision_model, picture, png
 from wrapped_models import CONFIGS
 
 from torchtitan_rl_ft.config.derived.converted_model import job_conversion
-from torchtitan_rl_ft.config.resolve import Resolved, resolve
+from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.images.marks import Mark
 from torchtitan_rl_ft.images.tokens import rope_positions
 from torchtitan_rl_ft.job.model_identity import model_differences, record_model
@@ -126,13 +126,7 @@ def test_a_resume_notices_other_pixels(tmp_path, family):
         path.write_text(json.dumps(settings | change))
         assert model_differences(job, job) == ["image processor"]
 
-    stored = job.run_folder.resolved_config
-
-    def released(table):
-        return {key: value for key, value in table.items() if "max_image_pixels" not in key}
-
-    stored.write_text(json.dumps(json.loads(stored.read_text(), object_hook=released)))
-    before_images = Resolved.read(stored, only_to_look=True)
+    before_images = job.with_choice("data.images", "none", "")
     assert model_differences(before_images, job) == []
     record_model(job, fresh=False)
     job.write()

@@ -20,6 +20,7 @@ from torchtitan_rl_ft.plugins.nearby import MAX_BYTES, MAX_ENTRIES, MAX_FILES, M
 from torchtitan_rl_ft.plugins.sources import Sources, copy_of
 from torchtitan_rl_ft.rollout.evaluation.series import series_of
 from torchtitan_rl_ft.run_folder import INPUTS_ENV
+from torchtitan_rl_ft.upgrade.evaluations import leave_note
 
 HISTORY = Path("../../run/plugins/history.json")
 OLD = "V = 'old'\n"
@@ -296,6 +297,8 @@ def test_digests_follow_the_kept_code_until_a_resume(monkeypatch, capsys):
     with monkeypatch.context() as released:  # it knew only the neighbours
         released.setattr(Sources, "digest_of_rest", lambda *_: "")
         assert series_of(job(), []) == 0
+    job().write()
+    leave_note(job())
     assert series_of(job(), []) == 0
     write({"task/package/deeper.py": "V = 'new'", HISTORY: "{}"})
     with monkeypatch.context() as running:

@@ -91,7 +91,7 @@ def test_a_run_without_steps_shows_what_it_has(run, samples):
     assert "has not trained a step" in samples(code=2)
     run.metrics.write_text('{"step": 1}\n')
     run.transcripts.touch()
-    assert "an earlier release" in samples(code=2) and "transcripts.jsonl" in samples(code=2)
+    assert "none are stored" in samples(code=2) and "transcripts.jsonl" in samples(code=2)
     run.evaluation(0).parent.mkdir()
     answers = [{"prompt": "?", "response": "held out", "reward": 1}, {"failed": "no engine"}]
     for path in (run.evaluation(0), run.latest_evaluation):

@@ -14,9 +14,10 @@ from torchtitan_rl_ft.plugins.protocols import Prompt
 from torchtitan_rl_ft.rollout.evaluation.exporting import PolicyExporter
 from torchtitan_rl_ft.rollout.evaluation.log import EvaluationLog
 from torchtitan_rl_ft.rollout.evaluation.run_exports import RunExports
-from torchtitan_rl_ft.rollout.evaluation.series import close_unlisted_series, series_of
+from torchtitan_rl_ft.rollout.evaluation.series import series_of
 from torchtitan_rl_ft.rollout.serving_client import ServedPolicy
 from torchtitan_rl_ft.run_folder import RunFolder
+from torchtitan_rl_ft.upgrade.evaluations import leave_note
 from torchtitan_rl_ft.version import Version
 
 PROMPTS = [Prompt("1+1", "2")]
@@ -55,7 +56,8 @@ def test_a_run_without_the_list_continues_its_series_unless_something_changed(
     if change == "file":
         (tmp_path / "task/reward.py").write_text("score = len\n")
     resumed = job("--rl.reward=math") if change == "key" else job()
-    close_unlisted_series(job(), resumed)
+    job().write()
+    leave_note(job())
     assert series_of(resumed, PROMPTS * (2 if change == "prompts" else 1)) == bool(change)
 
 

@@ -18,7 +18,7 @@ import cloudpickle
 from typing_extensions import override
 
 from torchtitan_rl_ft.config.derived.plugin_spec import SCRIPT
-from torchtitan_rl_ft.plugins import objects, settings
+from torchtitan_rl_ft.plugins import objects
 from torchtitan_rl_ft.plugins.failures import shown_name
 from torchtitan_rl_ft.plugins.sources import is_users
 
@@ -92,7 +92,7 @@ class Pickler(cloudpickle.Pickler):
     def _cached(self, function: Any) -> Any:
         arguments = function.__wrapped__, function.cache_parameters()
         if self._keeps_result(function):
-            return settings.cached, (*arguments, function()), vars(function)
+            return objects.cached_with, (*arguments, function()), vars(function)
         return objects.cached, arguments, vars(function)
 
     def _keeps_result(self, function: Any) -> bool:

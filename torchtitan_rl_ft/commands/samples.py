@@ -135,7 +135,7 @@ def _answers(path: Path, step: int) -> list[KeptResponse]:
     try:
         lines = [line for line in parse(path.read_bytes())["answers"] if "response" in line]
         for i, line in enumerate(lines, 1):
-            origin = line.setdefault("origin", f"answer {i}")  # an earlier release stored none
+            origin = line.setdefault("origin", f"answer {i}")
             reason = {True: "length", False: "stop"}.get(line.get("truncated"))
             line.update(step=step, row=responses.row_number(origin, i), finish_reason=reason)
         return msgspec.convert(lines, list[KeptResponse])
@@ -151,7 +151,7 @@ def _why_none(folder: RunFolder) -> str:
     elif job.rollout.load_debug_rollout_data:
         why = "its job trains on dumps, which hold them"
     elif next(read_metrics(folder.metrics), None):
-        why = "an earlier release or a mirror keeps none, so they begin when the run resumes"
+        why = "none are stored for its steps so far, so they begin when the run resumes"
     else:
         why = "it has not trained a step"
     episodes = f". Its last episodes are in {folder.transcripts}" * folder.transcripts.exists()

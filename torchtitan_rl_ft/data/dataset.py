@@ -52,7 +52,7 @@ class Dataset:
         self.fingerprint, self.commits = summary.fingerprint, located.commits
         self.warnings = [*located.warnings, *summary.warnings]
         self.pack = summary.pack if summary.pack and summary.pack.count else None
-        self.image_rule = summary.image_rule
+        self.image_rule = summary.images
         self._notable = summary.notable[:INSPECTED_ROWS]
 
     @cached_property

@@ -53,7 +53,7 @@ ImagePaths = dict[str, list[tuple[str, str] | dict[str, Any] | None]]
 class ImageColumns:
     def __init__(self, files: ImageFiles, options: ReadOptions) -> None:
         self._files, self._options, self.options = files, options, options.images
-        self._is_current = self.options.rule is ImageRule.CURRENT
+        self._is_auto = self.options.rule is ImageRule.AUTO
         self._fold = functools.lru_cache(1024)(lambda column: fold(str(column)))
         self._ignored = set(map(fold, options.ignore_columns))
         self._for_rewards = self._ignored | set(map(fold, (options.answer_key, *ANSWER_COLUMNS)))
@@ -145,7 +145,7 @@ class ImageColumns:
             if _is_named(name, file):
                 self.named.add(column)
         items = [None if blank(_source(item)) else item for item in items]
-        if not self._is_current:
+        if not self._is_auto:
             items = [item for item in items if item is not None]
         marks = [None if item is None else self._mark(item, file) for item in items]
         if any(paths := [self._path(item, file) for item in items]):
@@ -155,7 +155,7 @@ class ImageColumns:
     def _stays_text(self, items: list[Any], name: str, row: Row) -> bool:
         """Whether a text model's row at most names media: it embeds none, and its prompt has no
         placeholder for them."""
-        if not (self.options.text_model and self._is_current) or any(map(_holds_media, items)):
+        if not (self.options.text_model and self._is_auto) or any(map(_holds_media, items)):
             return False
         place = _CLIP_PLACE if _CLIP_NAME.fullmatch(name) else _IMAGE_PLACE
         return not any(
@@ -216,7 +216,7 @@ class ImageColumns:
         ]
         if not held:
             return False
-        if is_origin and (not self._is_current or any(named for named, _ in held)):
+        if is_origin and (not self._is_auto or any(named for named, _ in held)):
             return True
         if not self._files.exists(item, self._folder(file)):
             return True

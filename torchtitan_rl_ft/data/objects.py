@@ -127,7 +127,7 @@ def _lines(name: str, rows: Any) -> Iterator[bytes]:
 
 def _forms(cells: dict[str, Any]) -> tuple[Any, ...]:
     """A row and its types. If an image in it has kept a mode other than RGB, the row and types
-    that release 0.4.0 stored follow, for that release's runs."""
+    in RGB follow, for `data.images = "all"`."""
     try:
         return split(cells, strict=True)
     except UnsupportedValue:

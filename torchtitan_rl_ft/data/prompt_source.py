@@ -7,7 +7,6 @@ journal, so that a resumed job continues with the same rows in the same order.
 
 from __future__ import annotations
 
-import contextlib
 import logging
 import os
 import re
@@ -56,6 +55,7 @@ from torchtitan_rl_ft.images.packs import ImageLost, read_image
 from torchtitan_rl_ft.models.vision import is_text_model, pixel_settings, vision_of
 from torchtitan_rl_ft.plugins.protocols import PluginContext, Prompt
 from torchtitan_rl_ft.run_folder import RunFolder
+from torchtitan_rl_ft.run_format import from_upgrade
 
 logger = logging.getLogger(__name__)
 
@@ -67,10 +67,6 @@ that some copies can be held out for evaluation."""
 SET_COLUMN = "eval_set"
 """The column that is added to every row if the job has named evaluation sets. It holds the name of
 the row's set, or None in a training row."""
-
-IMAGE_RULE = "image_rule"
-"""The key in `state_dict` for the ImageRule by which the run reads image columns. Releases before
-0.5.0 did not store it."""
 
 
 class DatasetSource:
@@ -86,7 +82,7 @@ class DatasetSource:
         eval_prompts: The most prompts in an evaluation set that names no number of its own. With 0,
             nothing is held out.
         state: The `state_dict` that the caller will load, if the run resumes. It pins the commits
-            of hub data sets and the rule for reading images.
+            of hub data sets.
         environment: The `[environment]` section.
         epochs: The source ends after this many passes over the data. With 0 it never ends.
         rl: The `[rl]` section, which only affects warnings.
@@ -132,7 +128,6 @@ class DatasetSource:
         eval_prompts = self._eval_prompts
         whole_rows = self._environment.sets_task
         tables = data.sets if eval_prompts > 0 else []
-        self._knows_run = state is not None
         self.resume_warnings: list[str] = []
         self.template_warnings: list[str] = []
         try:
@@ -245,7 +240,7 @@ class DatasetSource:
         commits = {name: c for data in self._datasets for name, c in data.commits.items()}
         state = self._visits.state_dict() | self._identity
         state["commit"] = self._data.commits.get(self._data.name, "")
-        state[IMAGE_RULE] = self._data.image_rule.value
+        state["images"] = self._config.images
         if commits:
             state["commits"] = commits
         return state
@@ -260,13 +255,12 @@ class DatasetSource:
             raise ValueError(
                 "the run was started with rl.data_source; unset data.path, or start a new run"
             )
-        # If the constructor did not get this state, it may have assumed another ImageRule than the
-        # one that the run has stored. Then read the data again by the run's rule.
-        if state.get(IMAGE_RULE) != self._data.image_rule and not self._knows_run:
-            self._read(state)
-        # A run from an earlier release may have trained on rows that share a question with an
-        # evaluation prompt. The run keeps those rows, because removing them would change the order
-        # of its prompts.
+        if (images := state.get("images", self._config.images)) != self._config.images:
+            raise ValueError(
+                f"the run was started with data.images = {images!r}; restore it, or start a new run"
+            )
+        # A run whose training rows include some that share a question with an evaluation prompt
+        # keeps them, because removing them would change the order of its prompts.
         shared = len(self._other_rows) - self.training_rows
         if shared and state.get("training_rows") == _digest(self._other_rows):
             self._train_on(self._other_rows)
@@ -412,7 +406,7 @@ class DatasetSource:
         eval_tasks = data.entries["prompt"]
         if self._has_only_copies():
             # The rows are copies with the same prompt hash, so give each its own id instead. NumPy
-            # guarantees that RandomState's numbers never change, so every release holds out the
+            # guarantees that RandomState's numbers never change, so every job holds out the
             # same rows.
             tasks = np.random.RandomState(0).permutation(self.rows)
             eval_tasks = tasks if data is self._data else self.rows + np.arange(len(data))
@@ -578,28 +572,15 @@ def open_datasets(
     Returns:
         The training data, and the data of each evaluation set by the set's name.
     """
-    source = partial(_open, commits=_commits(data, state), whole_rows=whole_rows, inputs=inputs)
-
-    def opened(rule: ImageRule) -> tuple[Dataset, dict[str, Dataset]]:
-        read = partial(source, images=ImageOptions(rule, data.image_folder, text_model))
-        train = read(data, SplitChoice(data.split))
-        sets = {}
-        for table in tables:
-            has_own_data = table.path or table.split
-            sets[table.name] = _open_set(data, table, read) if has_own_data else train
-        return train, sets
-
-    state = state if isinstance(state, dict) else {}
-    # A run from before 0.5.0 has not stored its rule for reading images. Try the older rules, and
-    # take the one that reproduces the fingerprint of the run's data.
-    if "content" in state and IMAGE_RULE not in state:
-        for rule in (ImageRule.ALL_COLUMNS, ImageRule.TEXT_ONLY):
-            with contextlib.suppress(DataError):
-                train, sets = opened(rule)
-                is_refused = text_model and any(each.pack for each in (train, *sets.values()))
-                if train.fingerprint == state["content"] and not is_refused:
-                    return train, sets
-    return opened(ImageRule(state.get(IMAGE_RULE, ImageRule.CURRENT)))
+    images = ImageOptions(ImageRule(data.images), data.image_folder, text_model)
+    commits = _commits(data, state)
+    read = partial(_open, commits=commits, whole_rows=whole_rows, inputs=inputs, images=images)
+    train = read(data, SplitChoice(data.split))
+    sets = {}
+    for table in tables:
+        has_own_data = table.path or table.split
+        sets[table.name] = _open_set(data, table, read) if has_own_data else train
+    return train, sets
 
 
 def _digest(rows: np.ndarray) -> str:
@@ -610,12 +591,13 @@ def _commits(data: DataSection, state: Any) -> dict[str, str]:
     """Return the commits to which a resumed run's hub data sets are pinned.
 
     They are keyed by the data set's path, so a pin no longer applies once the user changes the name
-    or the revision. Release 0.1.0 stored only the commit of `data.path`.
+    or the revision.
     """
     if not isinstance(state, dict):
         return {}
-    path = paths_of(data.path)[0]
-    return state.get("commits", {} if "@" in path else {path: state.get("commit", "")})
+    if state.get("commit") and "commits" not in state:
+        return from_upgrade("data_keys:commits")(state, paths_of(data.path)[0])
+    return state.get("commits", {})
 
 
 def _open(

@@ -23,19 +23,18 @@ class BadRow(ValueError):
 
 
 class ImageRule(StrEnum):
-    """How columns become images, by the release that began to do so. A run keeps its rule, because
-    another one could give other rows and prompts."""
+    """The values of `data.images`."""
 
-    TEXT_ONLY = "0.3"
-    ALL_COLUMNS = "0.4"
+    AUTO = "auto"
+    ALL_COLUMNS = "all"
     """The model sees every image column, and file names count as images for every model."""
 
-    CURRENT = "0.5"
+    TEXT_ONLY = "none"
 
 
 @dataclass(frozen=True)
 class ImageOptions:
-    rule: ImageRule = ImageRule.CURRENT
+    rule: ImageRule = ImageRule.AUTO
     folder: str = ""
     """`data.image_folder`."""
 

@@ -63,8 +63,7 @@ class DataSummary:
     """The rows in which a column or an argument of the chat template first has a value."""
 
     pack: PackSummary | None = None
-    image_rule: ImageRule = field(default=ImageRule.ALL_COLUMNS, compare=False)
-    """Earlier releases did not store it."""
+    images: ImageRule = field(default=ImageRule.AUTO, compare=False)
 
 
 def scan(
@@ -87,7 +86,7 @@ def scan(
         out.seek(0)
         out.truncate()
         summary = _Scan(files, options, final, sample, images).run(name, out)
-    return replace(summary, pack=image_files.finish(), image_rule=options.images.rule)
+    return replace(summary, pack=image_files.finish(), images=options.images.rule)
 
 
 def _first_rows(

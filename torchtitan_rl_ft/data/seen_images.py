@@ -40,7 +40,7 @@ def with_image_columns(layout: Layout, images: ImageColumns, sample: list[Row]) 
     seen = [c for c in found if c in named or c in layout.prompt_columns]
     is_only_one = len(set(map(series_of, found))) == 1
     none_is_chosen = not (seen or images.in_messages)
-    # Programs of release 0.4.0 rely on the model seeing columns such as `before` and `after`.
+    # The model needs all of columns such as `before` and `after`.
     sees_all = none_is_chosen and (is_only_one or not any(map(_TARGET.search, found)))
     others = tuple(c for c in found if c not in seen)
     if not others or (

@@ -7,7 +7,6 @@ that select it. Its images are a pack in `RUN/images/`. Only the latest job keep
 from __future__ import annotations
 
 import contextlib
-import functools
 import json
 import logging
 import os
@@ -81,7 +80,7 @@ def packs_of(run: RunFolder) -> set[Path]:
     return {_pack_path(run, pack) for pack in packs if pack}
 
 
-def load(inputs: Path, request: str, rule: ImageRule = ImageRule.CURRENT) -> Dataset | None:
+def load(inputs: Path, request: str, rule: ImageRule = ImageRule.AUTO) -> Dataset | None:
     """None if the job has kept no data for these settings. A new job also needs the same `rule`,
     and must not inherit damage. Raises OSError."""
     path = _path(inputs, request)
@@ -92,9 +91,7 @@ def load(inputs: Path, request: str, rule: ImageRule = ImageRule.CURRENT) -> Dat
         store = read_store(path)
         if pack := store.summary.pack:
             store = store._replace(pack=_pack_path(RunFolder(inputs.parents[1]), pack))
-        is_usable = job_inputs() or (
-            store.summary.image_rule is rule and store.has_current_images()
-        )
+        is_usable = job_inputs() or (store.summary.images is rule and store.has_current_images())
         return Dataset(located, store, request) if is_usable else None
 
     try:
@@ -104,15 +101,6 @@ def load(inputs: Path, request: str, rule: ImageRule = ImageRule.CURRENT) -> Dat
     except ValueError as e:
         logger.warning("%s is damaged, so the data is read from its source again: %s", path, e)
         return None
-
-
-def rule_of(inputs: Path) -> ImageRule | None:
-    """By which a job has read its data. None if it has kept none, or the copy is damaged.
-    Raises OSError."""
-    with contextlib.suppress(FileNotFoundError, ValueError):
-        for path in glob(inputs, "data/*.rows"):
-            return patiently(path, functools.partial(read_store, path)).summary.image_rule
-    return None
 
 
 def _pack_path(run: RunFolder, pack: PackSummary) -> Path:

@@ -29,6 +29,7 @@ from torchtitan_rl_ft.data.records import DataError, DataFile, ReadOptions
 from torchtitan_rl_ft.data.scan import INDEX, DataSummary, scan
 from torchtitan_rl_ft.files import if_offered
 from torchtitan_rl_ft.images.packs import SUFFIX
+from torchtitan_rl_ft.run_format import from_upgrade
 
 logger = logging.getLogger(__name__)
 
@@ -150,6 +151,9 @@ def _map(file: IO[bytes]) -> RowStore:
         data = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)
     size, key = _FOOTER.unpack(data[-_FOOTER.size :])
     start = len(data) - _FOOTER.size - size
-    summary = msgspec.convert(json.loads(data[start : start + size]), DataSummary)
+    fields = json.loads(data[start : start + size])
+    if isinstance(fields, dict) and "images" not in fields:
+        fields["images"] = from_upgrade("data_keys:images_of_rows")(fields)
+    summary = msgspec.convert(fields, DataSummary)
     entries = np.frombuffer(data, INDEX, summary.rows, start - summary.rows * INDEX.itemsize)
     return RowStore(data, entries, summary, key)

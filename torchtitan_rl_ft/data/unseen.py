@@ -67,7 +67,7 @@ def unseen_warnings(
         if text_model:
             remedy = "use a vision model if the task needs images"
         elif data.image_rule is ImageRule.TEXT_ONLY:
-            remedy = "start a new run if it needs images, because this one began without them"
+            remedy = "if it needs images, start a new run without data.images = 'none'"
         else:
             remedy = (
                 "put the images that it needs into one column 'images', with paths that start at "
@@ -109,7 +109,7 @@ def _image_warnings(data: Dataset) -> Iterator[str]:
     added = [c for c in layout.images or () if c not in layout.prompt_columns]
     if len(set(map(series_of, added))) > 1:
         remedy = (
-            "this run began so, and if one of them is meant for the reward, start a new run"
+            "if one of them is meant for the reward, start a new run without data.images = 'all'"
             if data.image_rule is ImageRule.ALL_COLUMNS
             else "list those for the reward in data.ignore_columns, or place them in "
             "data.prompt_template to confirm"

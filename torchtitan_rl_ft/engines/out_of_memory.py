@@ -67,8 +67,7 @@ def _last_errors(log: Path) -> list[str]:
 
 @dataclass(frozen=True)
 class Fraction:
-    """The record in `memory/`. Those of release 0.4.0 have only the first field. Times are on the
-    wall clock."""
+    """The record in `memory/`. Times are on the wall clock."""
 
     mem_fraction_static: float
     works: bool = False  # an engine has started since the last failure

@@ -137,7 +137,7 @@ class EngineRecord:
             group=str(given["group"]),
             bootstrap_port=given["bootstrap_port"],
             duty=str(given["duty"]),
-            # These are optional, because `torchtitan stop` must end any release's engines.
+            # These are optional, because `torchtitan stop` must end the engines of any session.
             up=bool(given.get("up", False)),
             memory=MemoryState(given.get("memory", MemoryState.HELD)),
             admin_key=str(given.get("admin_key", "")),

@@ -7,6 +7,7 @@ from collections import deque
 from dataclasses import dataclass
 
 from torchtitan_rl_ft.events import types as ev
+from torchtitan_rl_ft.run_format import from_upgrade
 
 STANDARD_ERRORS = 2.5
 MAX_BESTS = 64
@@ -97,6 +98,6 @@ def _score(step: int, figures: ev.Eval | ev.SetScore) -> HeldOutScore | None:
     reward, stderr = figures.reward, figures.reward_stderr
     if reward is None or figures.incomplete or (prompts := figures.prompts - figures.unjudged) < 2:
         return None
-    if stderr is None and 0 <= reward <= 1:  # an earlier release; assume rewards of 0 and 1
-        stderr = math.sqrt(reward * (1 - reward) / (prompts - 1))
+    if stderr is None:
+        stderr = from_upgrade("events:reward_stderr")(reward, prompts)
     return None if stderr is None else HeldOutScore(step, reward, stderr, prompts)

@@ -1,7 +1,7 @@
 """The file of one evaluation: a JSON object with its figures and a list of `answers`.
 
 The answers can take gigabytes, and one call of a JSON parser holds the GIL until it ends. Readers
-therefore split the file at its indentation, which every release wrote alike. A file that was
+therefore split the file at its indentation, which is part of its format. A file that was
 formatted differently is parsed whole.
 """
 

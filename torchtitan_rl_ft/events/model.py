@@ -66,7 +66,7 @@ DROP_LABELS = {
     "crashed": "crashed N times, the last one",
     "refused": "batch N was refused N times on numeric grounds",
 }
-"""The released JSON keys and Prometheus labels of the drop kinds."""
+"""The JSON keys and Prometheus labels of the drop kinds."""
 
 _PROGRESS = (ev.Accept, ev.Seal, ev.Commit, ev.Dump, ev.Eval, ev.Publish, ev.Checkpoint)
 _ROUTINE = (ev.Commit, ev.Publish, ev.Checkpoint, ev.Dump)

@@ -16,10 +16,10 @@ from typing import TYPE_CHECKING, Any, ParamSpec, TypeAlias, TypeVar
 
 import msgspec
 
-from torchtitan_rl_ft.compat.released_logs import upgrade
 from torchtitan_rl_ft.events.episodes import EpisodeSums
 from torchtitan_rl_ft.events.log import Event, EventSink, Kind, first_line, parse_event
 from torchtitan_rl_ft.exit_codes import ExitCode
+from torchtitan_rl_ft.run_format import from_upgrade
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -616,11 +616,16 @@ def emit(
     events.emit(kind_of(struct), **given)
 
 
+_NEEDED = {Kind.DROP: "drop_kind", Kind.PROMOTE: "replaces"}
+
+
 def decode(event: Event) -> TypedEvent:
     """Raises ValueError if the event's data does not fit its kind."""
     header = {**vars(event), "writer_pid": event.pid, "raw": event}
     del header["pid"], header["attempt"]  # the data uses these names for the subject
-    fields = {"subject": event.name, **upgrade(event), **event.data, **header}
+    is_whole = event.kind not in _NEEDED or _NEEDED[event.kind] in event.data
+    implied = {} if is_whole else from_upgrade("events:implied_fields")(event)
+    fields = {"subject": event.name, **implied, **event.data, **header}
     return msgspec.convert({k: v for k, v in fields.items() if v is not None}, TYPES[event.kind])
 
 

@@ -24,7 +24,7 @@ from torchtitan_rl_ft.config.derived.model_folder import (
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.data.chat_template import ChatTemplate
-from torchtitan_rl_ft.files import atomic_folder, read_if_exists
+from torchtitan_rl_ft.files import atomic_folder
 from torchtitan_rl_ft.models.families import read_architecture
 from torchtitan_rl_ft.models.families.wrapped import WrappedArchitecture
 from torchtitan_rl_ft.models.files import copy_metadata, has_weights
@@ -57,7 +57,7 @@ def record_model(resolved: Resolved, *, fresh: bool) -> None:
                 if not fresh and keeps_base_as_reference(resolved):
                     lora = replace(lora, kl_to_initial=False)
                 lora.write(copy)
-    elif pixel_settings(target) != pixel_settings(source):  # see `_predates_images`
+    elif pixel_settings(target) != pixel_settings(source):  # the run reads no images
         (target / "processor_config.json").unlink(missing_ok=True)
         copy_metadata(source, target, ["*processor_config.json"])
     if query := tokenizer_query(source):
@@ -83,7 +83,8 @@ def model_differences(
         with tempfile.TemporaryDirectory() as scratch:
             now = _metadata(job_conversion(resolved, new).preview(Path(scratch)))
         found = [part for part, value in _metadata(reference).items() if value != now[part]]
-    if "image processor" in found and _predates_images(earlier):
+    saw_none = earlier.sections.data.images == "none"
+    if "image processor" in found and reference and (saw_none or not pixel_settings(reference)):
         found.remove("image processor")
     if "config.json" not in found:  # another adapter may be why the tokenizer differs
         _require_same_lora(resolved, new)
@@ -96,12 +97,6 @@ def model_differences(
     else:
         return found
     return found if digest == weights_digest(new) else ["weights", *found]
-
-
-def _predates_images(job: Resolved) -> bool:
-    """Whether the run's last job came from a release that never used the image processor."""
-    stored = read_if_exists(job.run_folder.resolved_config)
-    return stored is not None and b'"max_image_pixels"' not in stored
 
 
 def _lora_record(resolved: Resolved, source: Path) -> LoraRecord | None:

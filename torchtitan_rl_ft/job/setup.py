@@ -40,7 +40,6 @@ from torchtitan_rl_ft.planning.job_plan import JobPlan, RoleSet
 from torchtitan_rl_ft.planning.role_types import RoleKind
 from torchtitan_rl_ft.planning.threads import thread_env
 from torchtitan_rl_ft.plugins.sources import Sources
-from torchtitan_rl_ft.rollout.evaluation.series import close_unlisted_series
 from torchtitan_rl_ft.run_folder import RUN_ENV, SECRET_ENV, STANDBY_ENV, RunFolder
 from torchtitan_rl_ft.serving.policy.versions import VersionsCorrupt, VersionStore
 from torchtitan_rl_ft.session_folder import ServingAt, SessionUnreadable
@@ -280,7 +279,6 @@ def _record(resolved: Resolved, warnings: StartWarnings, code: Sources | None = 
         for change in resume.changes():
             say(f"resuming with {change}")
         warnings.add(*resume.warnings())
-        close_unlisted_series(resume.earlier, resolved)
         if note := resume.note():
             note.write(resolved)
     with model_errors(resolved):

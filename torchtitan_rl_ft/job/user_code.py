@@ -54,7 +54,7 @@ def keep(job: Resolved, code: Sources | None, inputs: Path, earlier: Path | None
     code = read(job, code)
     old = _stored(earlier)
     if old.named and code.values is not None and old.values in (None, code.values):
-        code.settings = old.settings  # an earlier release has digested them in another way
+        code.settings = old.settings  # equal settings keep their digests
     code.write(inputs)
     script_mark.write(job.run_folder, specs(job))
     changed = changes(earlier, code)

@@ -17,6 +17,7 @@ from typing import Any
 
 import numpy as np
 
+from torchtitan_rl_ft.journal import schema
 from torchtitan_rl_ft.journal.batch_files import BatchFiles
 from torchtitan_rl_ft.journal.by_step import RECENT_STEPS
 from torchtitan_rl_ft.journal.errors import JournalCorrupt
@@ -81,7 +82,7 @@ def audit(folder: Path) -> Audit:
 def audit_rows(rows: Rows, *, recent: bool = False) -> Audit:
     """Audit the journal that `rows` reads. With `recent`, skip all but the last RECENT_STEPS."""
     found, history_id, batch_id = Audit(), GENESIS, 0
-    if recent and rows("PRAGMA user_version") != [(2,)]:  # that format has no counters
+    if recent and rows("PRAGMA user_version") == [(schema.FORMAT,)]:  # it has counters
         query = "SELECT step, token, batch_id FROM commits WHERE superseded_by IS NULL"
         if before := rows(f"{query} ORDER BY step DESC LIMIT 1 OFFSET ?", RECENT_STEPS):
             found.skipped, history_id, batch_id = before[0]
@@ -203,7 +204,7 @@ def _batches(rows: Rows, found: Audit) -> None:
         "SELECT id, digest FROM plan JOIN batches ON id = batch_id WHERE step > ? ORDER BY step",
         max(freed_through, found.skipped),
     ):
-        (inline,) = rows("SELECT payload FROM batches WHERE id = ?", batch_id)[0]  # format 2
+        (inline,) = rows("SELECT payload FROM batches WHERE id = ?", batch_id)[0]
         try:
             if inline is not None:
                 batch = SealedBatch.from_bytes(memoryview(inline), digest)

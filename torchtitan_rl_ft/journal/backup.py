@@ -52,7 +52,7 @@ def hide_causes(copy: Path, hide: Callable[[str], str]) -> None:
     try:
         with contextlib.closing(sqlite3.connect(copy, isolation_level=None)) as db:
             db.executescript("PRAGMA synchronous=OFF; PRAGMA journal_mode=OFF; BEGIN")
-            schema.upgrade(db)
+            schema.complete(db)
             db.create_function("hide", 1, hide)
             differs = "iif(typeof(reason) = 'text', reason != hide(reason), 0)"
             for table in ("batches", "groups", "finished_groups", "rewinds"):

@@ -155,7 +155,7 @@ class Database:
         if schema.format_of(self._db) == 0 and tables == 0:
             schema.create(self._db)
         check_format(self._db, self.where)
-        schema.upgrade(self._db)
+        schema.complete(self._db)
         self._db.execute("COMMIT")
 
     def take_over(self) -> int:

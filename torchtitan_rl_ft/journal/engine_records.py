@@ -11,7 +11,7 @@ from torchtitan_rl_ft.journal.tables import Tables
 from torchtitan_rl_ft.version import Version
 
 ORIGIN = "origin"
-"""The key in a group's `meta`. Groups of earlier releases lack it."""
+"""The key in a group's `meta`. A group may lack it."""
 
 _ORIGINS = f"SELECT json_extract(meta, '$.{ORIGIN}') FROM groups WHERE"
 

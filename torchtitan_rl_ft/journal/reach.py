@@ -17,7 +17,7 @@ from torchtitan_rl_ft.journal.records import GENESIS, BatchCorrupt, SealedBatch
 
 @dataclass(frozen=True)
 class Reach:
-    """Reads a journal of any released format."""
+    """Reads a journal of any readable format."""
 
     rows: Rows
 

@@ -24,6 +24,7 @@ from torchtitan_rl_ft.journal.database import (
 )
 from torchtitan_rl_ft.journal.errors import JournalError
 from torchtitan_rl_ft.run_folder import RunFolder
+from torchtitan_rl_ft.run_format import from_upgrade
 
 LOCK_WAIT_S = 0.2
 COPY_ATTEMPTS = 20
@@ -124,8 +125,8 @@ def _reading(uri: str, original: Path) -> Generator[sqlite3.Connection]:
     with contextlib.closing(db):
         db.execute("BEGIN")
         check_format(db, str(original))
-        if schema.format_of(db) == 2:
-            db.execute(f"CREATE TEMP VIEW all_groups AS {schema.GROUP_ROWS}")
+        if schema.format_of(db) != schema.FORMAT:
+            from_upgrade("journal:add_views")(db)
         yield db
 
 

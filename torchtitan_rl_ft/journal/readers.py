@@ -26,7 +26,7 @@ def reading(folder: Path, until_complete: bool = False) -> Generator[bool]:
     """Hold the lock as a reader, and yield whether the database file is complete. Continues
     without the lock after WAIT_S, because the owner may be frozen."""
     path, end_s = folder / FILE_NAME, clock.real() + WAIT_S
-    if not path.exists():  # format 2
+    if not path.exists():  # no owner has created it
         yield False
         return
     while True:

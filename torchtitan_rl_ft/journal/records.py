@@ -33,7 +33,7 @@ ARRAYS: dict[str, Any] = {
 TEACHER_LOGPROBS = "teacher_logprobs"
 LOSS_DIVISOR = "loss_divisor"  # in `meta`, if each sample's loss is divided by that constant
 
-# A batch that needs none of these has the bytes and the digest that earlier releases gave it.
+# A batch that needs none of these stores none, so they do not change its digest.
 OPTIONAL_ARRAYS: dict[str, Any] = {
     "episode_of": np.int32,  # [N] ascending from 0; absent if each episode has one row
     TEACHER_LOGPROBS: np.float32,  # [T] 0 where not sampled; absent without a teacher

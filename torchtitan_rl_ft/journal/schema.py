@@ -1,15 +1,18 @@
-"""The journal's tables. A new journal is created in format 2 and upgraded like a stored one."""
+"""The journal's tables."""
 
 from __future__ import annotations
 
 import sqlite3
 
-from torchtitan_rl_ft.journal import drop_kinds
+from torchtitan_rl_ft.run_format import from_upgrade
 
-FORMATS = (2, 3)
+FORMAT = 3
+FORMATS = range(2, FORMAT + 1)
+"""Those that can be opened. `upgrade/journal.py` converts the others among them."""
+
 APPLICATION_ID = 0x54544A31  # "TTJ1", so that another program's database is not taken for ours
 
-FORMAT_2 = """
+TABLES = """
 CREATE TABLE meta (key TEXT PRIMARY KEY, value TEXT NOT NULL) WITHOUT ROWID;
 
 -- The data source's position, written in one transaction with the prompts drawn up to it.
@@ -20,7 +23,7 @@ CREATE TABLE batches (
     state TEXT NOT NULL CHECK (state IN ('sealed', 'dropped')),
     reason TEXT CHECK ((state = 'dropped') = (reason IS NOT NULL)),
     digest TEXT NOT NULL,
-    payload BLOB,                     -- NULL in format 3, once it is moved to a file
+    payload BLOB,                     -- NULL if the batch has a file
     meta TEXT NOT NULL,
     samples INTEGER NOT NULL,
     tokens INTEGER NOT NULL,
@@ -130,7 +133,7 @@ GROUP_ROWS = (
     "SELECT id, key, state, batch_id, reason, length(samples) > 0 AS has_samples FROM groups"
 )
 
-FORMAT_3 = f"""
+TOTALS = f"""
 -- The number of dropped groups, by reason.
 CREATE TABLE drops (id INTEGER PRIMARY KEY, reason TEXT NOT NULL UNIQUE, groups INTEGER NOT NULL);
 
@@ -153,7 +156,7 @@ CREATE INDEX commits_superseded ON commits (superseded_by) WHERE superseded_by I
 INSERT INTO meta SELECT 'issued', count(*) FROM groups;
 INSERT INTO meta SELECT 'freed_batch', coalesce(max(id), 0) FROM batches
     WHERE length(payload) IS NULL;
-PRAGMA user_version = 3
+PRAGMA user_version = {FORMAT}
 """
 
 COUNT_ISSUED = """
@@ -167,20 +170,20 @@ def format_of(db: sqlite3.Connection) -> int:
 
 
 def create(db: sqlite3.Connection) -> None:
-    for statement in FORMAT_2.split(";"):
+    for statement in TABLES.split(";"):
         db.execute(statement)
     db.execute(f"PRAGMA application_id = {APPLICATION_ID}")
-    db.execute("PRAGMA user_version = 2")
+    add_totals(db)
 
 
-def upgrade(db: sqlite3.Connection) -> None:
+def add_totals(db: sqlite3.Connection) -> None:
+    for statement in (*TOTALS.split(";"), COUNT_ISSUED):
+        db.execute(statement)
+
+
+def complete(db: sqlite3.Connection) -> None:
     """Bring the tables to the newest format, in the open transaction."""
     for statement in UNFINISHED.split(";"):
         db.execute(statement)
-    if format_of(db) == 2:
-        for statement in (*FORMAT_3.split(";"), COUNT_ISSUED):
-            db.execute(statement)
-        for reason, groups in db.execute(
-            "SELECT reason, count(*) FROM groups WHERE state = 'dropped' GROUP BY 1 ORDER BY 2 DESC"
-        ):
-            drop_kinds.count(db, reason, groups)
+    if format_of(db) != FORMAT:
+        from_upgrade("journal:convert_tables")(db)

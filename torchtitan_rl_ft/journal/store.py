@@ -59,6 +59,7 @@ from torchtitan_rl_ft.journal.protocol import BatchRef
 from torchtitan_rl_ft.journal.read_only import Rows
 from torchtitan_rl_ft.journal.records import BatchCorrupt, SealedBatch, StreamedBatch
 from torchtitan_rl_ft.journal.sweeper import Sweeper
+from torchtitan_rl_ft.run_format import from_upgrade
 from torchtitan_rl_ft.storage.pause import patiently
 
 T = TypeVar("T")
@@ -170,12 +171,8 @@ class Journal(History, Partials, TurnTable, EngineRecords):
         self._tidy_files()
 
     def _tidy_files(self) -> None:
-        """Remove the batch files that the database does not need, and move the batches that journal
-        format 2 kept inside the database to files.
-
-        The batches move one at a time, so that this needs little disk space, and can continue after
-        a kill.
-        """
+        """Remove the batch files that the database does not need, and give each batch that is
+        inside the database a file."""
         rows = self._db.all(
             "SELECT id, digest, length(payload) FROM batches WHERE id > ? ORDER BY id DESC",
             self._freed_batch,
@@ -188,16 +185,8 @@ class Journal(History, Partials, TurnTable, EngineRecords):
             lambda batch_id, path: batch_id >= first_removable and path not in needed
         )
         for batch_id, digest, payload_bytes in rows:
-            if not payload_bytes:
-                continue
-            (row,) = self._db.all("SELECT payload FROM batches WHERE id = ?", batch_id)
-            if self._files.write(batch_id, row).digest != digest:
-                # The payload is damaged. That becomes an error only if someone reads the batch.
-                continue
-            with self._db.write() as db:
-                db.execute("UPDATE batches SET payload = NULL WHERE id = ?", (batch_id,))
-            while self._db.reclaim():
-                pass
+            if payload_bytes:
+                from_upgrade("journal:move_batch")(self._db, self._files, batch_id, digest)
 
     def _create_uuid(self) -> str:
         name = secrets.token_hex(8)
@@ -451,13 +440,7 @@ class Journal(History, Partials, TurnTable, EngineRecords):
         """
         told = json.loads(self._meta("dropped_told") or "{}")
         if isinstance(told, int):
-            # An older release stored only the total, which covers the earliest drops.
-            first = self._db.all(
-                "SELECT reason, 1 FROM groups WHERE state = 'dropped' ORDER BY changed_wall_s, id"
-                " LIMIT ?",
-                told,
-            )
-            return drop_kinds.by_kind(first)
+            return from_upgrade("journal:drops_by_kind")(self._db, told)
         return Counter(told)
 
     def _unreport_drops(self, db: sqlite3.Connection, batch_ids: Sequence[int]) -> None:

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 
 FILE_NAME = "journal.sqlite"
 
-# `reach.py` runs these queries too. Each gives at most one row, in every released format.
+# `reach.py` runs these queries too. Each gives at most one row, in every readable format.
 UNSEALED_GROUPS = "SELECT count(*) FROM groups WHERE state IN ('pending', 'accepted')"
 FREED_THROUGH = "SELECT value + 0 FROM meta WHERE key = 'freed_through'"
 LAST_SEALED_STEP = "SELECT max(step) FROM plan"
@@ -30,7 +30,7 @@ class StoredBatch(NamedTuple):
 
 
 class StoredRun:
-    """The journal in `folder`, in any released format. Without a folder or a journal, it is empty.
+    """The journal in `folder`, in any readable format. Without a folder or a journal, it is empty.
 
     So is a journal that cannot be read, because rollout reports the damage when it opens it.
     `on_error` then gets a description.
@@ -76,7 +76,7 @@ class StoredRun:
 
     def surplus_groups(self, per_step: int) -> int:
         """How many more prompt groups the sealed steps hold than `per_step` each."""
-        # Format 2 has only `groups`. A journal whose first writer was killed may have neither.
+        # A journal that is not converted yet has only `groups`, and an empty one has neither.
         table = self._value(
             "SELECT min(name) FROM sqlite_master WHERE name IN ('all_groups', 'groups')"
         )

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 class _FourTensors(NamedTuple):
     """Holds the fields of `TokenInputs` that belong to the tuple.
 
-    Programs of earlier releases may unpack it into four values, so it cannot get a fifth field.
+    A user's loss may unpack it into four values, so it cannot get a fifth field.
     """
 
     logprob: torch.Tensor

@@ -119,8 +119,7 @@ class Losses:
         stored = json.loads(content) if content is not None else {}
         if stored.get("fingerprint", self._fingerprint) != self._fingerprint:
             return
-        # Releases before 0.6.0 kept no counts, and listed the functions that had worked once.
-        self.proven = bool(stored["proven"] if "samples" in stored else batches)
+        self.proven = bool(stored.get("proven", batches))
         self._samples = int(stored.get("samples", batches * self._batch))
         self._lost = int(stored.get("lost", 0))
         self._unsealed = {group: set(each) for group, each in stored.get("unsealed", {}).items()}

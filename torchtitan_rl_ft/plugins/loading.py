@@ -20,7 +20,7 @@ from typing import Any
 from torchtitan_rl_ft.config.derived.plugin_spec import FORMS, PluginSpec
 from torchtitan_rl_ft.config.errors import ConfigError, near_miss
 from torchtitan_rl_ft.config.schema.retired import DELETED_PLUGINS
-from torchtitan_rl_ft.plugins import kept_code, objects, settings
+from torchtitan_rl_ft.plugins import kept_code, objects
 from torchtitan_rl_ft.plugins.failures import describe_error
 from torchtitan_rl_ft.plugins.load_errors import load_error
 from torchtitan_rl_ft.plugins.protocols import PluginContext
@@ -39,7 +39,7 @@ def find(key: str, spec: str, also: tuple[type, ...] = ()) -> Any:
         raise ConfigError(f"{where} no longer exists: {remedy}")
     if parsed.is_object:
         _prepare_imports()
-        with settings.applied(where, parsed.key):
+        with objects.with_settings(where, parsed.key):
             return objects.find(where, parsed.name)
     if copy := objects.copy_name(parsed.location, parsed.name):
         _prepare_imports()
@@ -78,7 +78,8 @@ def fingerprint(specs: Sequence[str]) -> str:
     digest = hashlib.sha256()
     for spec in specs:
         parsed = PluginSpec.parse(spec)
-        digest.update(spec.encode() + source_of(parsed) + settings.digest_of(parsed.key).encode())
+        settings = objects.settings_digest(parsed.key)
+        digest.update(spec.encode() + source_of(parsed) + settings.encode())
     return digest.hexdigest()
 
 
@@ -128,13 +129,14 @@ def import_module(where: str, location: str) -> ModuleType:
     _prepare_imports()
     if module := objects.scripts_module(location):
         return module
-    with settings.applied(where, location):
+    with objects.with_settings(where, location):
         try:
             if not location.endswith(".py"):
                 return importlib.import_module(location)
             kept = kept_code.sources().named.get(location)  # a link may point elsewhere by now
             path = Path(kept[0]) if kept else Path(location).resolve()
-            return settings.imported_file(location) or _import_file(path)
+            stored = objects.restorer()
+            return (stored and stored.imported_file(location)) or _import_file(path)
         except (Exception, SystemExit) as e:  # an import runs the user's code
             raise load_error(e, f"{where}: importing {location}: {describe_error(e)}") from e
 

@@ -8,7 +8,9 @@ module, so it must work on Python 3.10 without libraries.
 from __future__ import annotations
 
 import builtins
+import contextlib
 import functools
+import hashlib
 import json
 import linecache
 import os
@@ -21,9 +23,9 @@ from types import ModuleType
 from typing import Any
 
 from torchtitan_rl_ft.config.errors import ConfigError
-from torchtitan_rl_ft.plugins import places
 from torchtitan_rl_ft.plugins.load_errors import load_error
-from torchtitan_rl_ft.run_folder import RunFolder, job_inputs
+from torchtitan_rl_ft.run_folder import job_inputs
+from torchtitan_rl_ft.run_format import from_upgrade
 from torchtitan_rl_ft.storage.listing import glob
 
 SCRIPT_ENV = "TORCHTITAN_RL_FT_SCRIPT_OBJECTS"  # where they are until the job has its own copy
@@ -31,10 +33,6 @@ EARLIER_ENV = "TORCHTITAN_RL_FT_EARLIER_OBJECTS"  # the same for a job without a
 FOLDER = "objects"
 INDEX = "index.json"
 UNCOPIED = "__uncopied__"  # in the copy of a module, the names of the variables that it lacks
-
-# Only in the runs of release 0.5.0, see settings.py.
-CHANGES = "settings-"  # begins the names of the pickles with a script's settings
-PLACE, SECRET = "place", "secret"  # the kinds of value that a pickle only refers to
 
 MISSING = (
     "this is an object of the script that started the run, and the run folder has no copy of it. "
@@ -51,12 +49,22 @@ passed: dict[str, Any] | None = None
 _entered: list[str] = []  # the variables that are being unpickled, innermost last
 
 
-def use_those_of(run: RunFolder) -> None:
-    """Without a script, this process and its children use the objects of the run's last job, if
-    that had an earlier release. Today's serve only the job that the script has started."""
-    inputs = run.latest_inputs()
-    if inputs and (found := _index_in(inputs / FOLDER)) and "values" not in found:
-        os.environ[EARLIER_ENV] = str(inputs / FOLDER)
+def restorer() -> Any:
+    """`upgrade/script_settings.py` if the objects were stored to outlive their script, else None.
+    All others serve only the job that the script has started."""
+    return from_upgrade("script_settings") if (found := index()) and "values" not in found else None
+
+
+def settings_digest(plugin: str) -> str:
+    """Of the settings that a plug-in reads. Empty if the script has set none."""
+    if values := index().get("values", {}).get(plugin):
+        return hashlib.sha256(json.dumps(values, sort_keys=True).encode()).hexdigest()
+    return stored.digest_of(plugin) if (stored := restorer()) else ""
+
+
+def with_settings(where: str, plugin: str) -> contextlib.AbstractContextManager[None]:
+    """Load `plugin` in this block. `where` is for messages. Raises ConfigError."""
+    return stored.applied(where, plugin) if (stored := restorer()) else contextlib.nullcontext()
 
 
 def keep(inputs: Path) -> None:
@@ -94,7 +102,7 @@ def find(where: str, name: str) -> Any:
         return passed[name]
     if name not in (files := index().get("files", ())):
         raise ConfigError(f"{where}: {MISSING}")
-    _require_scripts_python(where)
+    require_scripts_python(where)
     return read(where, files[name])[name]
 
 
@@ -109,26 +117,34 @@ def scripts_module(location: str) -> ModuleType | None:
     return sys.modules[name] if name else None
 
 
-def read(where: str, name: str) -> dict[Any, Any]:
-    """The values in one of the folder's pickles. Raises ConfigError."""
-    _entered[:] = [str(file := Path(_folder() or "", name))]
+def read(where: str, name: str, remedy: str = REMEDY) -> dict[Any, Any]:
+    """The values in one of the folder's pickles. `remedy` is for a variable that fails. Raises
+    ConfigError."""
+    _entered[:] = [str(file := path_of(name))]
     try:
-        if name.startswith(CHANGES) and b"cloudpickle" in file.read_bytes():
-            _require_scripts_python(where)
         return _load(file)
     except ConfigError:
         raise
     except (Exception, SystemExit) as e:  # unpickling runs the user's code
-        remedy = REMEDY if _entered[1:] and not name.startswith(CHANGES) else "Run the script again"
+        remedy = remedy if _entered[1:] else "Run the script again"
         problem = f"{_entered[-1]} cannot be unpickled ({type(e).__name__}: {e})"
         raise load_error(e, f"{where}: {problem}. {remedy}") from e
+
+
+def path_of(name: str) -> Path:
+    return Path(_folder() or "", name)
+
+
+def entered() -> str:
+    """The variable that is being unpickled."""
+    return _entered[-1]
 
 
 def search_script_folders() -> None:
     sys.path[:0] = [folder for folder in import_folders() if folder not in sys.path]
 
 
-def _require_scripts_python(where: str) -> None:
+def require_scripts_python(where: str) -> None:
     if (python := index()["python"]) != sys.implementation.cache_tag or not util.find_spec(
         "cloudpickle"
     ):
@@ -138,24 +154,11 @@ def _require_scripts_python(where: str) -> None:
         )
 
 
-class _Unpickler(pickle.Unpickler):
-    def persistent_load(self, pid: Any) -> Any:
-        kind, name = pid
-        if kind == PLACE:
-            return places.value_at(name)
-        if name not in os.environ:
-            raise ConfigError(
-                f"the script had set {_entered[-1]} from {name}, which the run folder does not "
-                "keep. Export that variable, or run the script again"
-            )
-        return os.environ[name]
-
-
 @functools.cache
 def _load(file: Path) -> dict[Any, Any]:
     search_script_folders()
     with open(file, "rb") as stream:
-        found, definitions, sources = _Unpickler(stream).load()
+        found, definitions, sources = (restorer() or pickle).Unpickler(stream).load()
     for name in definitions.keys() - vars(builtins).keys():
         # Snapshots and multiprocessing use plain pickle, which looks for them there.
         vars(sys.modules["__main__"]).setdefault(name, definitions[name])
@@ -172,10 +175,10 @@ def _folder() -> Path | None:
 
 def index() -> dict[str, Any]:
     """Empty if it is missing or damaged."""
-    return _index_in(_folder())
+    return index_in(_folder())
 
 
-def _index_in(folder: Path | None) -> dict[str, Any]:
+def index_in(folder: Path | None) -> dict[str, Any]:
     try:
         return json.loads((folder / INDEX).read_bytes()) if folder else {}
     except (FileNotFoundError, ValueError):
@@ -196,6 +199,19 @@ def leave(_: None, value: Any) -> Any:
 
 def cached(function: Any, parameters: dict[str, Any]) -> Any:
     return functools.lru_cache(**parameters)(function)
+
+
+def cached_with(function: Any, parameters: dict[str, Any], result: Any) -> Any:
+    """An `lru_cache` of `function` that already holds `result`."""
+    pending = [result]
+
+    @functools.wraps(function)
+    def compute(*args: Any, **kwargs: Any) -> Any:
+        return pending.pop() if pending else function(*args, **kwargs)
+
+    wrapper = functools.lru_cache(**parameters)(compute)
+    wrapper()
+    return wrapper
 
 
 def register(function: Any, registry: dict[type, Any]) -> None:

@@ -15,9 +15,10 @@ from collections.abc import Iterable
 from torchtitan_rl_ft.config.derived.plugin_spec import PluginSpec
 from torchtitan_rl_ft.config.errors import listed
 from torchtitan_rl_ft.files import read_if_exists, write_atomic
-from torchtitan_rl_ft.plugins import objects, settings
+from torchtitan_rl_ft.plugins import objects
 from torchtitan_rl_ft.plugins.loading import is_built_in
 from torchtitan_rl_ft.run_folder import RunFolder
+from torchtitan_rl_ft.run_format import from_upgrade
 
 FILE = "script_settings.json"
 
@@ -40,12 +41,9 @@ def problem(run: RunFolder, plugins: Iterable[PluginSpec]) -> str:
     with contextlib.suppress(ValueError, AttributeError):
         noted = json.loads(text).get("plugins")
     instead = f"To use your files as they are instead, delete {run.path / FILE}"
-    if noted is None and not settings.are_stored():  # release 0.5.0 noted only that it had some
-        return (
-            f"the script that started the run in {run.path} had settings for its plug-ins, and the "
-            f"run folder has no copy of them. Run that script again. {instead}"
-        )
-    if needed := sorted(_names(plugins).intersection(noted or ())):
+    if noted is None:
+        return from_upgrade("script_settings:problem")(run, instead)
+    if needed := sorted(_names(plugins).intersection(noted)):
         has_objects = any(PluginSpec.parse(name).is_object for name in needed)
         return (
             f"the run in {run.path} needs the state of the script that started it, for "

@@ -26,7 +26,6 @@ from pathlib import Path
 from torchtitan_rl_ft.config.derived.plugin_spec import PluginSpec
 from torchtitan_rl_ft.files import read_if_exists
 from torchtitan_rl_ft.plugins import objects
-from torchtitan_rl_ft.plugins import settings as script_settings
 from torchtitan_rl_ft.plugins.nearby import files_near
 from torchtitan_rl_ft.storage.listing import glob
 
@@ -83,7 +82,7 @@ class Sources:
     """By plug-in, if a script has set something for it: the digest of those settings."""
 
     values: dict[str, dict[str, str]] | None = None
-    """By plug-in: the digest of each such setting. None if an earlier release has stored them."""
+    """By plug-in: the digest of each such setting. None if they are not known."""
 
     modules: dict[str, str] = field(default_factory=dict)
     """The folder of each top-level module that the job's own search path has."""
@@ -97,8 +96,7 @@ class Sources:
         if inputs is None:
             return cls()
         fields = dict(json.loads(read_if_exists(inputs / INDEX) or "{}"))
-        fields.pop("variables", None)  # of release 0.5.0
-        stored = cls(**fields)
+        stored = cls(**{name: fields[name] for name in fields.keys() & cls.__dataclass_fields__})
         folder, nearby = inputs / FOLDER, set(stored.nearby)
         copies = {f"/{copy.relative_to(folder)}" for copy in glob(folder, "**/*.py*")}
         later = (path for path in copies - {*stored.files} if path.endswith(".py"))
@@ -128,10 +126,10 @@ class Sources:
             self.named[key], self.imported[key] = _Walk(self, spec).run()
             if spec.is_object:
                 self.stubs[key] = objects.source_of(spec.name).decode()
-            if digest := script_settings.digest_of(key):
+            if digest := objects.settings_digest(key):
                 self.settings[key] = digest
             self.values = (
-                None if script_settings.are_stored() else objects.index().get("values", {})
+                None if objects.index().get("settings") else objects.index().get("values", {})
             )
         return key
 

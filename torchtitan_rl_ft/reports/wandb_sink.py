@@ -17,7 +17,7 @@ from typing import Any
 from torchtitan_rl_ft.concurrency.repeats import Once
 from torchtitan_rl_ft.events.log import EventSink, first_line, warn
 from torchtitan_rl_ft.files import read_if_exists, write_atomic
-from torchtitan_rl_ft.reports.metric_sinks import CURSOR, History, titan_values
+from torchtitan_rl_ft.reports.metric_sinks import History, titan_values
 from torchtitan_rl_ft.reports.redaction import Redactor
 from torchtitan_rl_ft.reports.status_responses import responses_of
 from torchtitan_rl_ft.run_folder import RunFolder
@@ -35,8 +35,7 @@ def run_id(folder: RunFolder, uuid: str, rollbacks: int, resumed: bool) -> str:
     path = folder.path / "wandb" / ".id_salt"
     salt = read_if_exists(path) if resumed else None
     if salt is None:
-        of_earlier_release = resumed and path.with_name(CURSOR).exists()
-        salt = b"" if of_earlier_release else f"{uuid}-{rollbacks}".encode()
+        salt = f"{uuid}-{rollbacks}".encode()
         write_atomic(path, salt)
     name = re.sub("[:;,#?']", "_", folder.path.name)  # W&B refuses these
     name = name[:64] if salt else name  # a table's name has the id, and at most 128 characters

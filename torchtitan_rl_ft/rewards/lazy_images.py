@@ -61,8 +61,7 @@ class LazyImage(Image.Image):
 
 
 class ImageWithFields(LazyImage, dict[str, Any]):
-    """An image that is also the dict in which `datasets` stores it, as release 0.4.0 passed the
-    images of ignored columns, and as ms-swift passes all."""
+    """An image that is also the dict in which `datasets` stores it, as ms-swift passes them."""
 
     def __init__(self, pixels: Pixels, fields: dict[str, Any]) -> None:
         super().__init__(pixels, fields)

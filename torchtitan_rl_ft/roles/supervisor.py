@@ -71,7 +71,7 @@ from torchtitan_rl_ft.supervisor.role import Job
 from torchtitan_rl_ft.supervisor.role_spec import RoleSpec
 from torchtitan_rl_ft.supervisor.standby import Standbys
 from torchtitan_rl_ft.supervisor.storage_watch import StorageWatch
-from torchtitan_rl_ft.upgrade.folder import upgrade
+from torchtitan_rl_ft.upgrade.folder import is_due, upgrade
 
 logger = logging.getLogger(__name__)
 
@@ -83,7 +83,7 @@ def main(
     early: EarlyStart | None = None,
 ) -> int:
     """Run the job to its end, and return the exit code. `checked` comes from the earlier checks,
-    and `check` repeats them after the storage has failed, or after a download. `early` becomes
+    and `check` repeats them after the storage has failed, a download or an upgrade. `early` becomes
     the serving role.
 
     Raises ConfigError, before anything starts, if the run folder does not allow a start.
@@ -97,9 +97,12 @@ def main(
     def attempt() -> int:
         nonlocal checked
         start, checked = checked or check_again(), None
-        if start.downloads:
-            with job.exclusive(resolved.run_folder, wait=True):
-                restore(start.job)
+        if start.downloads or is_due(resolved.run_folder):
+            wait = start.downloads or resolved.sections.recovery.auto_continue_train
+            with job.exclusive(resolved.run_folder, wait=wait):
+                if start.downloads:
+                    restore(start.job)
+                upgrade(resolved.run_folder)
             # Some values follow from the run.
             start = replace(check_again(), downloads=False, code=start.code)
         return _prepare_and_run(start, notifier, storage, early)
@@ -119,7 +122,6 @@ def _prepare_and_run(
     resolved, warnings = checked.job, checked.warnings
     folder, wait = resolved.run_folder, resolved.sections.recovery.auto_continue_train
     with job.exclusive(folder, wait=wait), contextlib.ExitStack() as stack:
-        upgrade(folder)
         checked.job = ray_job.settle(resolved)
         code = checked.code if checked.job is resolved else None  # else the files have moved
         if (admitted := admit(checked, stack)) is None:

@@ -141,8 +141,8 @@ class BatchText:
 class _Group:
     """The data that all responses of one prompt group share.
 
-    `first` is the index in the batch of the group's first response. A group that an earlier release
-    stored has no scores by reward function.
+    `first` is the index in the batch of the group's first response. A group may lack the scores by
+    reward function.
     """
 
     def __init__(self, group: PromptGroup, first: int, max_chars: int) -> None:

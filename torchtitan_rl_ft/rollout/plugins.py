@@ -12,7 +12,6 @@ from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.sections import Sections
 from torchtitan_rl_ft.config.sections.data import paths_of
 from torchtitan_rl_ft.exit_codes import like
-from torchtitan_rl_ft.files import read_if_exists
 from torchtitan_rl_ft.journal.stored_run import StoredRun
 from torchtitan_rl_ft.models.vision import is_text_model
 from torchtitan_rl_ft.plugins.loading import load
@@ -99,22 +98,10 @@ def _kept(sections: Sections) -> Path | None:
 
 
 def _cursor(sections: Sections) -> Any:
-    """The journal's position, which tells how the run has read its data."""
-    from torchtitan_rl_ft.data.prompt_source import IMAGE_RULE
-    from torchtitan_rl_ft.data.records import ImageRule
-    from torchtitan_rl_ft.data.snapshot import rule_of
-
+    """The journal's position, which has the commits of the run's hub data sets."""
     if not debug_mode.journaling(sections.rollout):
         return None
-    run = RunFolder(sections.job.dump_folder)
-    cursor = json.loads(StoredRun(run.journal).cursor() or "null")
-    if isinstance(cursor, dict) and IMAGE_RULE not in cursor:
-        # A start replaces the stored configuration, but keeps its data with the rule before that.
-        stored, inputs = read_if_exists(run.resolved_config), run.latest_inputs()
-        predates_images = stored and b'"max_image_pixels"' not in stored
-        if predates_images or (inputs and rule_of(inputs) is ImageRule.TEXT_ONLY):
-            cursor[IMAGE_RULE] = ImageRule.TEXT_ONLY
-    return cursor
+    return json.loads(StoredRun(RunFolder(sections.job.dump_folder).journal).cursor() or "null")
 
 
 def load_data_source(spec: str, context: PluginContext, *, journaling: bool) -> DataSource:

@@ -84,7 +84,7 @@ class HangDetector:
         earlier = self._stored if resolved.sections.recovery.calc_ft_timeouts else Learned({})
         self._watch = StallWatch(events, self._call, StallLimits(earlier.longest_s, earlier.step_s))
         self._finished: set[str] = set()
-        # A file of an earlier release names the finished phases only in `longest_s`.
+        # A phase in `longest_s` has finished too, even if `finished` lacks it.
         self._note_finished([*earlier.finished, *earlier.longest_s])
 
     async def run(self) -> None:

@@ -7,8 +7,20 @@ get the same result in memory, through `run_format.from_upgrade`.
     later_keys.json      the keys that 0.1.0 lacked, with the values that its runs had in effect
     configuration.py     applies both to `config.resolved.json`
     allowed_stall.py     derives `recovery.allowed_stall_s` from the limits that a user had set
-    text_files.py        reads a stored run's data files as its release did
+    data_keys.py         what a run guessed about its data, as explicit keys
+    homes.py             the folders of a run
     folder.py            rewrites a run folder, and its format number last
+    evaluations.py       the series of evaluations
+    records.py           the plug-in history, memory savings and the W&B id
+    journal.py           a journal of format 2, when it is opened
+    events.py            events, when they are read
+
+These readers serve stored runs for as long as they last:
+
+    math_problems.py     the source of the first math recipes
+    text_files.py        `data.guess_text`
+    json_source.py       `rl.data_source_as_json`
+    script_settings.py   a script's objects and settings, without the script (with places.py)
 
 When you change something that runs store:
 

@@ -27,6 +27,7 @@ from torchtitan_rl_ft.config.schema.keys import TITAN_SNAPSHOT, load_schema
 from torchtitan_rl_ft.config.sections import Sections
 from torchtitan_rl_ft.run_format import FORMAT
 from torchtitan_rl_ft.upgrade import allowed_stall, tables
+from torchtitan_rl_ft.upgrade.data_keys import explicit_keys
 from torchtitan_rl_ft.upgrade.homes import homes_of
 from torchtitan_rl_ft.upgrade.names import translated
 
@@ -53,7 +54,9 @@ def upgraded(data: dict[str, Any], path: Path) -> dict[str, Any]:
         raise ValueError("it is not a job's configuration") from None
     job = Resolved.of_stored(values, origins)
     known = stored.keys() | _later_keys().keys() | tables.ADDED.keys() | tables.MERGED.keys()
-    for key, (value, origin) in _never_set(job, known).items():
+    changes = _never_set(job, known)
+    changes |= {key: (v, KEPT) for key, v in explicit_keys(job, stored, path.parent).items()}
+    for key, (value, origin) in changes.items():
         section, _, name = key.partition(".")
         values[section][name], origins[key] = value, origin
     return {

@@ -10,11 +10,19 @@ from collections.abc import Callable
 
 from torchtitan_rl_ft import files
 from torchtitan_rl_ft.config import stored
+from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
+from torchtitan_rl_ft.journal.stored_run import StoredRun
 from torchtitan_rl_ft.run_folder import RunFolder
 from torchtitan_rl_ft.run_format import FORMAT
+from torchtitan_rl_ft.upgrade import evaluations, records
 
-STEPS: tuple[Callable[[Resolved], None], ...] = ()
+STEPS: tuple[Callable[[Resolved], None], ...] = (
+    evaluations.leave_note,
+    records.plugin_history,
+    records.trainer_memory,
+    records.wandb_id,
+)
 """Each gets the run's last job, as `configuration.py` converts it."""
 
 
@@ -31,7 +39,13 @@ def upgrade(run: RunFolder) -> None:
     if not is_due(run):
         return
     job = Resolved.read(run.path, only_to_look=True)
+    if job.sections.data.path and StoredRun(run.journal).was_used():
+        StoredRun(run.journal, _refuse).cursor()  # or the run would lose the keys of its data
     data = stored.read(run.resolved_config)
     for step in STEPS:
         step(job)
     files.write_atomic(run.resolved_config, stored.encoded(data))
+
+
+def _refuse(problem: str) -> None:
+    raise ConfigError(f"{problem}: restore the journal, or set job.dump_folder to another folder")

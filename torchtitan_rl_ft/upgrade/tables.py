@@ -72,9 +72,12 @@ RESPELLED: dict[str, dict[Any, Any]] = {}
 """A key -> a stored value -> today's."""
 
 MOVED = {
+    "torchtitan_rl_ft.plugins.places": "torchtitan_rl_ft.upgrade.places",
+    "torchtitan_rl_ft.plugins.settings:cached": "torchtitan_rl_ft.plugins.objects:cached_with",
     "torchtitan_rl_ft.rollout.tasks.math:MathProblems": (
         "torchtitan_rl_ft.upgrade.math_problems:MathProblems"
     ),
     "torchtitan_rl_ft.rollout.tasks.math:MathReward": "math",
 }
-"""A stored "module:name", or a module or package -> today's. A built-in reward takes no options."""
+"""A "module:name", module or package in a stored configuration or pickle -> today's. A built-in
+reward takes no options."""

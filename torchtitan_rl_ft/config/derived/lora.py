@@ -96,7 +96,7 @@ class LoraRecord:
     """Whether that adapter has the names of a multimodal model's text-only class."""
 
     kl_to_initial: bool = False
-    """Whether the KL reference includes that adapter. Runs of 0.4.0 and earlier lack this field."""
+    """Whether the KL reference includes that adapter."""
 
     @classmethod
     def read(cls, resolved: Resolved) -> LoraRecord | None:

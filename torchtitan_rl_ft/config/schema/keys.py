@@ -38,9 +38,6 @@ ENTRY_POINT_GROUP = "torchtitan_rl_ft.sections"
 
 TITAN_SNAPSHOT = Path(__file__).parents[1] / "titan_schema.json"
 
-FIRST_RELEASE_KEYS = Path(__file__).parents[1] / "first_release_keys.json"
-"""The keys of release 5b6c6ea, by section. The file never changes."""
-
 _M = TypeVar("_M", bound=Marker)
 
 
@@ -62,14 +59,6 @@ class Key:
     @property
     def path(self) -> str:
         return f"{self.section}.{self.name}"
-
-    @property
-    def added(self) -> bool:
-        """Whether a run of an earlier release may lack the key, which then means its
-        default. The history of another package's keys is unknown, so none counts as added."""
-        first = _first_release_keys()
-        known = self.section in first or self.section in Sections.__dataclass_fields__
-        return known and self.name not in first.get(self.section, ())
 
 
 @dataclass(frozen=True)
@@ -124,11 +113,6 @@ class Schema:
     def markers(self, kind: type[_M]) -> list[tuple[Key, _M]]:
         """Each marker of this kind, with its key."""
         return [(k, m) for k in self.all_keys() for m in k.markers if isinstance(m, kind)]
-
-
-@cache
-def _first_release_keys() -> dict[str, list[str]]:
-    return json.loads(FIRST_RELEASE_KEYS.read_text())
 
 
 @cache

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import Annotated, Any
+from typing import Annotated, Any, Literal
 
 from torchtitan_rl_ft.config.markers import (
     DATA_PATH,
@@ -150,6 +150,10 @@ class DataSection:
 
     max_row_bytes: Annotated[int, _ROW_SIZES] = 1_048_576
     """Maximum size of one row in bytes, as JSON with all its columns but without images."""
+
+    images: Literal["auto", "all", "none"] = "auto"
+    """The image columns that the model sees. auto: by their names (docs/reference/images.md).
+    all: every one, in RGB, even for a text model. none: no column is read as images."""
 
     image_folder: Annotated[str, DATA_PATH] = ""
     """Folder in which the data's relative image paths start, such as bare file names. Empty: each

@@ -65,7 +65,7 @@ def read_records(file: DataFile, options: ReadOptions, warnings: list[str]) -> I
 def _object_rows(file: DataFile, options: ReadOptions) -> Iterator[Record]:
     with open(file.path, "rb") as lines:
         for number, forms in enumerate(map(decode, lines), 1):
-            row, types = forms[:2] if options.images.rule is ImageRule.CURRENT else forms[-2:]
+            row, types = forms[:2] if options.images.rule is ImageRule.AUTO else forms[-2:]
             yield Record(number, row, "row", types)
 
 

@@ -28,7 +28,7 @@ def read_arrow(file: DataFile, head: bytes, images: ImageOptions) -> Iterator[Re
         mapped = mmap.mmap(opened.fileno(), 0, access=mmap.ACCESS_READ)
     for batch in _batches(file, pa.BufferReader(mapped), head):
         batch.validate(full=True)  # damaged offsets would crash the interpreter
-        declared = _declared_modes(batch.schema) if images.rule is ImageRule.CURRENT else {}
+        declared = _declared_modes(batch.schema) if images.rule is ImageRule.AUTO else {}
         for row in _rows(batch):
             if declared and isinstance(row, dict):
                 try:

@@ -33,7 +33,7 @@ RELEASE_S = 2.0
 
 
 class Writer(msgspec.Struct):
-    """The content of `mirror-writer.json`. Release 0.3.0 wrote only the first two fields."""
+    """The content of `mirror-writer.json`. Any field may be missing."""
 
     host: str = "an unknown host"
     job: str = ""

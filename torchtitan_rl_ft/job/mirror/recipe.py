@@ -39,7 +39,7 @@ class Recipe(msgspec.Struct):
     """Of their values, without the folders of files, which may differ on another machine."""
 
     chosen: list[str] = []
-    """Those that the user has set. The others may follow from the machine or the release."""
+    """Those that the user has set. The others may follow from the machine or the defaults."""
 
     code: dict[str, str] = {}
     """Hashes of the plug-ins' sources, by key."""
@@ -48,8 +48,8 @@ class Recipe(msgspec.Struct):
     """The same for the user's other files that they import."""
 
     settings: dict[str, str] | None = None
-    """The same for what a script has set in those files, or "" if that is not known. Release 0.5.0
-    has none, and includes them in `code`."""
+    """The same for what a script has set in those files, or "" if that is not known. None if
+    `code` includes them."""
 
     @classmethod
     def of(cls, job: Resolved, sources: Sources | None = None) -> Recipe:

@@ -11,10 +11,11 @@ from torchtitan_rl_ft.config.loading.file_paths import marked_values
 from torchtitan_rl_ft.config.markers import PLUGIN
 from torchtitan_rl_ft.config.urls import refuse_urls
 from torchtitan_rl_ft.job import user_code
-from torchtitan_rl_ft.plugins import objects, script_mark, settings
+from torchtitan_rl_ft.plugins import objects, script_mark
 from torchtitan_rl_ft.preflight import checks
 from torchtitan_rl_ft.preflight.findings import Finding, fact, refusal, warning
 from torchtitan_rl_ft.preflight.start import Command, Start
+from torchtitan_rl_ft.upgrade import script_settings
 
 
 def urls(start: Start) -> None:
@@ -22,18 +23,18 @@ def urls(start: Start) -> None:
 
 
 def script_objects(start: Start) -> Iterator[Finding]:
-    """Without its script, a run is refused, unless an earlier release has stored what it needs."""
+    """Without its script, a run is refused, unless it has stored what it needs."""
     if start.command in Command.RUN | Command.ROLE:
         if problem := script_mark.problem(start.job.run_folder, user_code.specs(start.job)):
             yield refusal(problem)
             return
-        settings.restore_environment(start.warnings.add)
-        if names := settings.kept_names():
+        script_settings.restore_environment(start.warnings.add)
+        if names := script_settings.kept_names():
             start.warnings.tell(f"using the values that the run's script gave to {listed(names)}")
     for path, key, table in marked_values(start.job.values, PLUGIN):
         for spec in map(PluginSpec.parse, reward_specs(table[key.name])):
             if spec.is_object:
-                objects.use_those_of(start.job.run_folder)
+                script_settings.use_objects_of(start.job.run_folder)
                 if not objects.source_of(spec.name):
                     yield refusal(f"{start.job.where(path)}: {objects.MISSING}")
                     return

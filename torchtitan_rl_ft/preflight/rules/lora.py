@@ -80,7 +80,7 @@ def warnings(job: CheckedJob) -> Iterator[str]:
         penalized = section.adapter_path and rl.kl_coef and not rl.kl_reference
         if penalized and holds_run(resolved) and keeps_base_as_reference(resolved):
             rule = (
-                "this run began with an earlier release, so its KL penalty still refers to the "
-                "base; only a new run stays near the initial adapter"
+                "the KL penalty of this run has referred to the base from its start, and still "
+                "does; only a new run stays near the initial adapter"
             )
             yield job.broken(rule, "rl.kl_coef", PATH_KEY)

@@ -101,7 +101,7 @@ def timeouts(job: CheckedJob) -> Iterator[str]:
 def warnings(job: CheckedJob) -> Iterator[str]:
     """Warn of time limits whose order makes a hang cost a healthy role a restart too.
 
-    Such a job is not refused, because its results are right, and the first release ran it.
+    Such a job is not refused, because its results are right.
     """
     get = job.resolved.get
     for first, then, why in limit_order.hang_orders(get, job.resolved.is_set(limit_order.SILENCE)):

@@ -1,12 +1,11 @@
 """Numbers the series of a run's evaluations. Only evaluations of one series are comparable.
 
 `eval_series.json` lists a digest of the reward, the environment and the prompts of each series. An
-evaluation without a number is older than that file, and belongs to series 0.
+evaluation without a number belongs to series 0.
 """
 
 from __future__ import annotations
 
-import contextlib
 import hashlib
 import json
 import logging
@@ -26,6 +25,7 @@ from torchtitan_rl_ft.plugins.protocols import Prompt
 from torchtitan_rl_ft.plugins.typed_json import UnsupportedValue, plain
 from torchtitan_rl_ft.rewards import judge
 from torchtitan_rl_ft.run_folder import RunFolder
+from torchtitan_rl_ft.run_format import from_upgrade
 from torchtitan_rl_ft.storage.listing import glob
 from torchtitan_rl_ft.storage.pause import patiently
 
@@ -36,6 +36,8 @@ logger = logging.getLogger(__name__)
 
 FILE = "eval_series.json"
 UNKNOWN = "unknown"
+NOTE = "upgrade"
+"""The file has this key if some of its digests were computed in another way."""
 
 KEYS = (
     "data.apply_chat_template",
@@ -57,43 +59,37 @@ marked `SHAPES_SCORES` counts once it leaves its default."""
 
 def series_of(resolved: Resolved, prompts: Sequence[Prompt]) -> int:
     """The number of this job's series, which is added if it is new. Raises OSError."""
-    run = resolved.run_folder
-    # Before the chat template, which a resume cannot change but which may insert today's date.
-    rows = [(p.raw or p.text, p.answer, p.columns) for p in prompts]
-    scoring = _scoring(resolved)
-    text = released = json.dumps([rows, scoring], default=str, skipkeys=True)
-    with contextlib.suppress(UnsupportedValue):
-        text = json.dumps([plain(rows), scoring], default=str)
-    text += kept_code.sources().digest_of_rest(_specs(resolved))
-    older, digest = (hashlib.sha256(each.encode()).hexdigest() for each in (released, text))
-    digests = _read(run.path / FILE).get("digests")
-    if digests is None and (run.path / FILE).exists():
-        logger.warning("%s is damaged; starting a new series", run.path / FILE)
+    run, digest = resolved.run_folder, digest_of(resolved, prompts, plugins_of(resolved))
+    listed = read_object(run.path / FILE)
+    if "digests" not in listed:
         stored = [run.latest_evaluation, *glob(run.evaluation(0).parent, "*.json")]
-        digests = [UNKNOWN] * (1 + max(stored_figures(path).get("series", 0) for path in stored))
-    elif digests is None:
-        digests = [] if _same_prompts(_read(run.latest_evaluation), prompts) else [UNKNOWN]
-    if digest not in digests:
-        if older in digests:  # as earlier releases computed it
-            digests[digests.index(older)] = digest
+        numbers = [stored_figures(path).get("series", 0) for path in stored if path.exists()]
+        if numbers or (run.path / FILE).exists():
+            logger.warning("%s is damaged or missing; starting a new series", run.path / FILE)
+        listed = {"digests": [UNKNOWN] * (1 + max(numbers, default=-1))}
+    if digest not in (digests := listed["digests"]):
+        continued = from_upgrade("evaluations:continued_series") if NOTE in listed else None
+        if continued and (number := continued(listed, resolved, prompts)) is not None:
+            digests[number] = digest
         else:
             digests.append(digest)
-        _write(run, digests)
+        write(run, listed)
     return digests.index(digest)
 
 
-def close_unlisted_series(earlier: Resolved, resolved: Resolved) -> None:
-    """In a run without the list, end series 0 if this job scores differently from the `earlier`
-    one. Call this before the earlier job's configuration is replaced. Raises OSError."""
-    run, rl = resolved.run_folder, earlier.sections.rl
-    if (run.path / FILE).exists() or not run.latest_evaluation.exists():
-        return
-    specs = reward_specs(rl.reward)
-    code = _read(run.plugin_history).get("fingerprint")
-    edited = code not in (None, loading.fingerprint([*specs, rl.filter]))
-    users_own = any(not loading.is_built_in(PluginSpec.parse(spec)) for spec in specs)
-    if (edited and users_own) or _scoring(earlier) != _scoring(resolved):
-        _write(run, [UNKNOWN])
+def digest_of(resolved: Resolved, prompts: Sequence[Prompt], plugins: list[str]) -> str:
+    rows, scoring = rows_of(prompts), scoring_of(resolved, plugins)
+    try:
+        text = json.dumps([plain(rows), scoring], default=str)
+    except UnsupportedValue:
+        text = json.dumps([rows, scoring], default=str, skipkeys=True)
+    text += kept_code.sources().digest_of_rest(map(PluginSpec.parse, plugins))
+    return hashlib.sha256(text.encode()).hexdigest()
+
+
+def rows_of(prompts: Sequence[Prompt]) -> list[Any]:
+    """Before the chat template, which a resume cannot change but which may insert today's date."""
+    return [(p.raw or p.text, p.answer, p.columns) for p in prompts]
 
 
 def stored_figures(path: Path) -> dict[str, Any]:
@@ -109,14 +105,8 @@ def stored_figures(path: Path) -> dict[str, Any]:
         return {}
 
 
-def _same_prompts(record: dict[str, Any], prompts: Sequence[Prompt]) -> bool:
-    stored = [(a["prompt"], a["answer"]) for a in record.get("answers", ())]
-    return not stored or json.dumps(stored) == json.dumps(
-        [(p.text, plain(p.answer)) for p in prompts]
-    )
-
-
-def _scoring(resolved: Resolved) -> list[Any]:
+def settings_of(resolved: Resolved) -> list[Any]:
+    """The values of the keys that shape scores."""
     config, environment = resolved.sections, resolved.sections.environment
     values = list(map(resolved.get, KEYS))
     values += [config.rollout.response_limit(held_out=True), config.rollout.stop_token_ids]
@@ -131,20 +121,25 @@ def _scoring(resolved: Resolved) -> list[Any]:
     for path in sorted(set(load_schema().marked(SHAPES_SCORES)) - {*KEYS, *ENVIRONMENT_KEYS}):
         if resolved.get(path) != load_schema().find(path).default:
             values.append((path, resolved.get(path)))
-    kept = kept_code.sources()
-    functions = [(s.name, s.options, loading.code_of(s, kept)) for s in _specs(resolved)]
+    return values
+
+
+def scoring_of(resolved: Resolved, plugins: list[str]) -> list[Any]:
+    config, values, kept = resolved.sections, settings_of(resolved), kept_code.sources()
+    specs = map(PluginSpec.parse, plugins)
+    functions = [(s.name, s.options, loading.code_of(s, kept)) for s in specs]
     if any(judge.__name__ in sources.imports(text) for *_, code in functions for text in code):
         frozen = (g for g in config.rollout.groups if not takes_versions(g))
         values.append(sorted((g.name, Path(g.model).name) for g in frozen))  # folders may move
     return [*values, *functions]
 
 
-def _specs(resolved: Resolved) -> list[PluginSpec]:
+def plugins_of(resolved: Resolved) -> list[str]:
     plugins = [spec for _, spec in resolved.sections.environment.plugins]
-    return list(map(PluginSpec.parse, [*reward_specs(resolved.sections.rl.reward), *plugins]))
+    return [*reward_specs(resolved.sections.rl.reward), *plugins]
 
 
-def _read(path: Path) -> dict[str, Any]:
+def read_object(path: Path) -> dict[str, Any]:
     """Empty if the file is missing or damaged."""
     try:
         return dict(json.loads(path.read_bytes()))
@@ -152,5 +147,5 @@ def _read(path: Path) -> dict[str, Any]:
         return {}
 
 
-def _write(run: RunFolder, digests: list[str]) -> None:
-    write_atomic(run.path / FILE, json.dumps({"digests": digests}, indent=1).encode())
+def write(run: RunFolder, listed: dict[str, Any]) -> None:
+    write_atomic(run.path / FILE, json.dumps(listed, indent=1).encode())

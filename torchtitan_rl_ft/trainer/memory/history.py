@@ -66,7 +66,7 @@ class Shortage:
 
 @dataclass(frozen=True)
 class History(Savings):
-    """The record in `memory/trainers/`. Release 0.4.0 kept only `Savings`, in `memory/`."""
+    """The record in `memory/trainers/`."""
 
     group: str = ""
     serial: int = 0  # the highest among the files of a group's ranks counts

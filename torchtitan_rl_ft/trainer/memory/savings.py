@@ -76,7 +76,6 @@ class MemorySaver:
         self._job, self._abandon_pass = job, abandon_pass
         conditions = _device(), job.values["parallelism"], [job.get(key) for key in KEYS]
         self._changes = MemoryChanges(job.run_folder, History, conditions, "trainers")
-        self._released = MemoryChanges(job.run_folder, History, conditions)  # by 0.4.0
         self._may_restart = is_supervised() and job.get("recovery.role_max_restarts") > 0
         self._patience_s = min(PATIENCE_S, job.get("recovery.below_minimum_timeout_s"))
         self._checkpoints = False  # the model is built with full activation checkpointing
@@ -257,7 +256,7 @@ class MemorySaver:
 
     def _recall(self) -> History:
         """A standby may replace any group, so it takes over the savings of all."""
-        group, groups = advice.group_name(), _current(self._changes.read() or self._released.read())
+        group, groups = advice.group_name(), _current(self._changes.read())
         own = groups.get(group)
         history = inherited(group, (h for n, h in groups.items() if not n.startswith(STANDBY)))
         if own is not None and group.startswith(STANDBY):

@@ -23,7 +23,6 @@ from typing import Any, Literal
 
 import torch
 
-from torchtitan_rl_ft.compat.stored_adapters import store_published
 from torchtitan_rl_ft.config.derived.published import narrowed
 from torchtitan_rl_ft.export.merging import Factors
 from torchtitan_rl_ft.liveness.epochs import EPOCH_ENV
@@ -32,6 +31,7 @@ from torchtitan_rl_ft.run_folder import RunFolder
 from torchtitan_rl_ft.storage.pause import patiently
 from torchtitan_rl_ft.trainer.group_link import GroupLink
 from torchtitan_rl_ft.trainer.lora import Adapter, without_adapter
+from torchtitan_rl_ft.trainer.publishing.adapter_files import store_published
 from torchtitan_rl_ft.trainer.publishing.announcer import Announcer
 from torchtitan_rl_ft.trainer.publishing.folders import write_folder
 from torchtitan_rl_ft.trainer.publishing.uploads import Uploader

@@ -1,5 +1,4 @@
-"""Keeps the newest LoRA adapters in `RUN/adapters/`, where releases have documented them. The job
-itself does not read them."""
+"""Keeps the newest LoRA adapters in `RUN/adapters/` for the user. The job does not read them."""
 
 from __future__ import annotations
 

@@ -1,5 +1,6 @@
-"""Reads the settings that release 0.5.0 stored for a script's run, so that a command can resume it:
-the variables of the user's modules, the arguments, the environment and the logging levels.
+"""Lets a command resume a script's run of 0.4.0 or 0.5.0 without the script. Both stored its
+objects, and 0.5.0 also its settings: the variables of the user's modules, the arguments, the
+environment and the logging levels.
 
 An environment's interpreter imports this module, so it must work on Python 3.10 without libraries.
 """
@@ -9,21 +10,24 @@ from __future__ import annotations
 import argparse
 import contextlib
 import functools
-import hashlib
 import importlib
 import importlib.util
-import json
 import logging
 import os
+import pickle
 import sys
 from collections.abc import Callable, Generator
 from types import ModuleType
 from typing import Any
 
 from torchtitan_rl_ft.config.errors import ConfigError, listed
-from torchtitan_rl_ft.plugins import objects, places
+from torchtitan_rl_ft.plugins import objects
 from torchtitan_rl_ft.plugins.load_errors import load_error
+from torchtitan_rl_ft.run_folder import RunFolder
+from torchtitan_rl_ft.upgrade import places
+from torchtitan_rl_ft.upgrade.names import translated
 
+PLACE = "place"  # a pickle only refers to such a value, and to a secret
 LOG_FORMAT = "%(asctime)s %(levelname)s %(name)s: %(message)s"
 CALLED: places.Path = ()  # in a file of changes, the key of the cached results to compute first
 
@@ -31,15 +35,43 @@ _applied: set[str] = set()  # files of changes
 _replaced: list[tuple[Any, places.Step, Any]] = []  # each change's owner, place and former value
 
 
+def use_objects_of(run: RunFolder) -> None:
+    """Without a script, this process and its children use the objects of the run's last job, if
+    one of those releases has stored them."""
+    inputs = run.latest_inputs()
+    if inputs and (found := objects.index_in(inputs / objects.FOLDER)) and "values" not in found:
+        os.environ[objects.EARLIER_ENV] = str(inputs / objects.FOLDER)
+
+
+def problem(run: RunFolder, instead: str) -> str:
+    """For a run that has noted only that its script had settings. Empty if they are here."""
+    if _stored():
+        return ""
+    return (
+        f"the script that started the run in {run.path} had settings for its plug-ins, and the "
+        f"run folder has no copy of them. Run that script again. {instead}"
+    )
+
+
+class Unpickler(pickle.Unpickler):
+    def find_class(self, module_name: str, global_name: str) -> Any:
+        module, _, name = translated(f"{module_name}:{global_name}").partition(":")
+        return super().find_class(module, name)
+
+    def persistent_load(self, pid: Any) -> Any:
+        kind, name = pid
+        if kind == PLACE:
+            return places.value_at(name)
+        if name not in os.environ:
+            raise ConfigError(
+                f"the script had set {objects.entered()} from {name}, which the run folder does "
+                "not keep. Export that variable, or run the script again"
+            )
+        return os.environ[name]
+
+
 def digest_of(plugin: str) -> str:
-    """Of the settings that a plug-in reads, in any release. Empty if the script has set none."""
-    if values := objects.index().get("values", {}).get(plugin):
-        return hashlib.sha256(json.dumps(values, sort_keys=True).encode()).hexdigest()
     return _group_of(plugin).get("digest", "")
-
-
-def are_stored() -> bool:
-    return bool(_stored())
 
 
 def kept_names() -> list[str]:
@@ -99,19 +131,6 @@ def import_as_script(name: str, file: str) -> ModuleType:
     return importlib.import_module(name)
 
 
-def cached(function: Any, parameters: dict[str, Any], result: Any) -> Any:
-    """An `lru_cache` of `function` that already holds `result`. Stored pickles call this."""
-    pending = [result]
-
-    @functools.wraps(function)
-    def compute(*args: Any, **kwargs: Any) -> Any:
-        return pending.pop() if pending else function(*args, **kwargs)
-
-    wrapper = functools.lru_cache(**parameters)(compute)
-    wrapper()
-    return wrapper
-
-
 @functools.cache
 def _tolerate(arguments: tuple[str, ...]) -> None:
     """Let `parse_args()` skip those of the script's `arguments` that are for another parser. If the
@@ -138,7 +157,9 @@ def _apply(where: str, plugin: str, group: dict[str, Any]) -> None:
         try:
             for name, file in group["modules"].items():
                 import_as_script(name, file)
-            values = objects.read(where, group["file"])
+            if b"cloudpickle" in objects.path_of(group["file"]).read_bytes():
+                objects.require_scripts_python(where)
+            values = objects.read(where, group["file"], "Run the script again")
             for path in values.pop(CALLED, ()):
                 places.value_at(path)
             changes = [(places.value_at(path[:-1]), path, value) for path, value in values.items()]

@@ -6,6 +6,8 @@ wrote, so they never change.
 
 from __future__ import annotations
 
+import math
+
 from torchtitan_rl_ft.events.log import Event, Kind
 
 _PROMOTION = "takes the place of "
@@ -19,7 +21,7 @@ _DROP_KINDS = {
 }
 
 
-def upgrade(event: Event) -> dict[str, str]:
+def implied_fields(event: Event) -> dict[str, str]:
     """The fields that the event's cause implies. Fields in the event's data take precedence."""
     cause = event.cause or ""
     if event.kind is Kind.PROMOTE and cause.startswith(_PROMOTION):
@@ -28,3 +30,8 @@ def upgrade(event: Event) -> dict[str, str]:
         kinds = (kind for prefix, kind in _DROP_KINDS.items() if cause.startswith(prefix))
         return {"drop_kind": next(kinds, "refused")}
     return {}
+
+
+def reward_stderr(reward: float, prompts: int) -> float | None:
+    """For an evaluation that was logged without it. It assumes rewards of 0 and 1."""
+    return math.sqrt(reward * (1 - reward) / (prompts - 1)) if 0 <= reward <= 1 else None

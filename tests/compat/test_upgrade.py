@@ -1,0 +1,289 @@
+"""The upgrade of a run folder: who applies it, what it keeps, and what a kill leaves."""
+
+import itertools
+import json
+import os
+import shutil
+import sys
+from pathlib import Path
+from unittest.mock import patch
+
+import pytest
+
+from torchtitan_rl_ft import cli
+from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.config.origins import Source
+from torchtitan_rl_ft.config.resolve import Resolved, resolve
+from torchtitan_rl_ft.config.schema.keys import load_schema
+from torchtitan_rl_ft.config.schema.retired import DELETED
+from torchtitan_rl_ft.job import setup
+from torchtitan_rl_ft.journal.audit import audit
+from torchtitan_rl_ft.journal.stored_run import StoredRun
+from torchtitan_rl_ft.plugins.protocols import PluginContext, Prompt
+from torchtitan_rl_ft.rollout import settings
+from torchtitan_rl_ft.rollout.dumps import load_dump
+from torchtitan_rl_ft.rollout.evaluation.series import series_of
+from torchtitan_rl_ft.rollout.plugins import open_source
+from torchtitan_rl_ft.run_folder import RunFolder
+from torchtitan_rl_ft.run_format import FORMAT
+from torchtitan_rl_ft.upgrade import tables
+from torchtitan_rl_ft.upgrade.folder import upgrade
+from torchtitan_rl_ft.upgrade.names import translated
+
+from .harness import read_lines, unpack_mirror
+from .in_process import InProcessWorkspace
+from .releases import FIFTH, FIRST, FOURTH, RELEASES, SECOND, SIXTH, THIRD
+
+MATH = "torchtitan_rl_ft.rollout.tasks.math"
+
+
+def of(*releases):
+    return pytest.mark.parametrize("killed", releases, indirect=True, ids=str)
+
+
+@pytest.fixture(params=RELEASES, ids=str)
+def killed(request, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(sys, "path", list(sys.path))
+    with patch.dict(os.environ):  # a command changes it
+        yield InProcessWorkspace(tmp_path, request.param).restore()
+
+
+def content(run):
+    """Without the files that a killed write leaves, and those of SQLite's readers."""
+    ignored = (".", "journal.sqlite-")
+    found = (path for path in run.rglob("*") if not path.name.startswith(ignored))
+    return {str(path.relative_to(run)): path.read_bytes() for path in found if path.is_file()}
+
+
+def stored(run):
+    return json.loads((run / "config.resolved.json").read_text())
+
+
+def edit(run, changes, **fields):
+    """`changes` has the value and the origin of each key."""
+    data = stored(run) | fields
+    for path, (value, origin) in changes.items():
+        section, _, key = path.partition(".")
+        data["values"][section][key], data["origins"][path] = value, origin
+    (run / "config.resolved.json").write_text(json.dumps(data))
+
+
+def next_job(*keys):
+    return resolve(["--job.dump_folder=run", *keys])
+
+
+class Killed(BaseException):
+    pass
+
+
+def test_a_kill_at_any_write_loses_nothing(killed, monkeypatch):
+    """Every write ends with a rename, so this stops before and after each one."""
+    (killed.run / "wandb").mkdir()
+    (killed.run / "wandb/.written.json").touch()
+    original = shutil.copytree(killed.run, killed.path / "original", symlinks=True)
+    run, before, replace = RunFolder(killed.run), Resolved.read(killed.run), os.replace
+    upgrade(run)
+    whole = content(killed.run)
+    assert stored(killed.run)["format"] == FORMAT and Resolved.read(killed.run) == before
+    assert content(original).keys() <= whole.keys()
+
+    for point in itertools.count():
+        shutil.rmtree(killed.run)
+        shutil.copytree(original, killed.run, symlinks=True)
+        passed = itertools.count()
+
+        def replace_or_die(source, target, point=point, passed=passed):
+            for act in (lambda: None, lambda: replace(source, target)):
+                act()
+                if next(passed) == point:
+                    raise Killed(Path(target).name)
+
+        with monkeypatch.context() as dying:
+            dying.setattr(os, "replace", replace_or_die)
+            try:
+                upgrade(run)
+                break
+            except Killed as e:
+                is_last = point % 2 and e.args == ("config.resolved.json",)
+        assert ("format" in stored(killed.run)) == bool(is_last)
+        assert Resolved.read(killed.run) == before
+        upgrade(run)
+        assert content(killed.run) == whole and (killed.run / "wandb/.id_salt").exists()
+    assert point >= 4 and audit(killed.run / "journal").problems == []
+
+
+def test_a_second_upgrade_changes_nothing(killed):
+    """Also if an earlier release has written the configuration again."""
+    config = (killed.run / "config.resolved.json").read_bytes()
+    upgrade(RunFolder(killed.run))
+    whole = content(killed.run)
+    for _ in range(2):
+        upgrade(RunFolder(killed.run))
+        assert content(killed.run) == whole
+        (killed.run / "config.resolved.json").write_bytes(config)
+
+
+def test_commands_that_read_leave_the_folder_untouched(killed):
+    before = content(killed.run)
+    for command in (["status"], ["report"], ["report", "--ledger"]):
+        killed.output(*command, "run")
+    assert killed.command("samples", "run").returncode == 2 * (killed.release is FIRST)
+    assert cli.main(["rollback", "run", "--to-step", "4", "--dry-run"]) == 0
+    assert content(killed.run) == before
+
+
+@of(SECOND, THIRD, FOURTH, FIFTH, SIXTH)
+def test_an_upgraded_run_has_its_own_prompts(killed):
+    upgrade(RunFolder(killed.run))
+    job = Resolved.read(killed.run)
+    model = killed.path / "model"
+    context = PluginContext(job.get("rl.seed"), settings.load_codec(job, model).tokenizer, model)
+    source = open_source(job.sections, context)
+    source.load_state_dict(json.loads(StoredRun(killed.run / "journal").cursor()))
+    rows = {prompt.index: prompt.text for prompt in source.training_prompts()}
+    for step in range(1, 6):
+        for sample in load_dump(killed.run / f"rollouts/{step}.safetensors").samples():
+            assert rows[sample.prompt["index"]] == sample.prompt["text"]
+    held_out = source.held_out(100)
+    answers = json.loads((killed.run / "eval.json").read_text())["answers"]
+    assert {prompt.answer for prompt in held_out} == {each["answer"] for each in answers}
+    if not killed.release.script:  # its objects belong to the digest; a real job tests that
+        assert [series_of(job, held_out), series_of(job, held_out[1:])] == [0, 1]
+
+
+@of(*RELEASES[1:])
+def test_the_guesses_become_keys_that_last(killed):
+    images = {FIFTH: "all", SIXTH: "auto"}.get(killed.release, "none")
+    columns = ["prompt", "answer"] if killed.release is SECOND else ["", ""]
+    for _ in range(2):  # the first resume replaces the stored configuration
+        job = next_job("--data.path=rows")
+        assert job.get("data.images") == images
+        assert [job.get("data.prompt_key"), job.get("data.answer_key")] == columns
+        job.write()
+
+
+@of(SECOND)
+def test_a_journal_that_cannot_be_read_stops_the_upgrade(killed):
+    (killed.run / "journal/journal.sqlite").write_bytes(b"damaged" * 1000)
+    with pytest.raises(ConfigError, match="cannot read .*journal.sqlite"):
+        upgrade(RunFolder(killed.run))
+    assert "format" not in stored(killed.run)
+
+
+@of(FIFTH)
+def test_every_group_keeps_the_memory_savings_of_all(killed):
+    first, second = sorted(killed.run.glob("memory/*.json"))
+    first.write_text('{"micro_batch_tokens": 0, "full_checkpointing": true}')
+    upgrade(RunFolder(killed.run))
+    savings = {"micro_batch_tokens": 47, "full_checkpointing": True}
+    for group, file in enumerate((first, second)):
+        found = json.loads((killed.run / "memory/trainers" / file.name).read_text())
+        assert found == savings | {"group": f"trainer-{group}"}
+
+
+@of(FOURTH)
+def test_a_key_that_was_never_set_keeps_its_value_unless_that_is_unsafe(killed):
+    kept, safe = "environment.outage_timeout_s", "rl.reward_workers"
+    edit(killed.run, {safe: (8, "default")})
+    for _ in range(2):
+        job = next_job()
+        assert (job.get(kept), job.origins[kept].source) == (300, Source.KEPT)
+        assert job.get(safe) == load_schema().find(safe).default != 8
+        job.write()
+    next_job(f"--{kept}=5").write()
+    assert next_job().origins[kept].is_default
+
+
+@of(FOURTH)
+def test_a_value_of_the_user_is_not_replaced_by_a_safe_default(killed):
+    edit(killed.run, {"rl.reward_workers": (8, "job.toml:3")})
+    assert Resolved.read(killed.run).get("rl.reward_workers") == 8
+
+
+@of(SIXTH)
+def test_merged_keys_and_respelled_values(killed, monkeypatch):
+    merge = tables.Merge(("rl.max_reward_failures", "rl.seed"), max)
+    monkeypatch.setitem(tables.MERGED, "rl.seed", merge)
+    monkeypatch.setitem(tables.RESPELLED, "rl.mode", {"at_once": "async"})
+    edit(killed.run, {"rl.mode": ("at_once", "command line")})
+    assert Resolved.read(killed.run).get("rl.mode") == "async"
+    assert next_job().get("rl.seed") == 12
+
+
+def test_every_stored_key_exists_or_is_listed_as_deleted(killed):
+    keys = {key.path for key in load_schema().all_keys()}
+    assert stored(killed.run)["origins"].keys() <= keys | DELETED.keys()
+    assert {*tables.ADDED, *tables.NEW_DEFAULTS, *tables.MERGED, *tables.RESPELLED} <= keys
+
+
+@pytest.mark.parametrize(
+    ("name", "todays"),
+    [
+        (f"{MATH}:MathReward?workers=2", "math"),
+        (
+            f"{MATH}:MathProblems?path=a",
+            "torchtitan_rl_ft.upgrade.math_problems:MathProblems?path=a",
+        ),
+        (f"{MATH}:MathRewards", f"{MATH}:MathRewards"),
+        ("torchtitan_rl_ft.plugins.places:Absent", "torchtitan_rl_ft.upgrade.places:Absent"),
+        ("reward.py:score?a=1", "reward.py:score?a=1"),
+    ],
+)
+def test_moved_names(name, todays):
+    assert translated(name) == todays
+
+
+@of(SIXTH)
+def test_a_series_continues_under_the_new_name_of_its_reward(killed):
+    prompts, old = [Prompt("1+1", "2")], f"{MATH}:MathReward"
+    (killed.run / "eval_series.json").write_text('{"digests": ["another"]}')
+    assert series_of(Resolved.read(killed.run).with_choice("rl.reward", old, ""), prompts) == 1
+    edit(killed.run, {"rl.reward": (old, "job.toml:3")})
+    upgrade(RunFolder(killed.run))
+    assert next_job().get("rl.reward") == "math"
+    assert series_of(Resolved.read(killed.run), prompts) == 1
+
+
+@of(FIRST, THIRD)
+@pytest.mark.parametrize("into", [[], ["--into", "copy"]], ids=["in_place", "into"])
+def test_a_rollback_upgrades_the_folder_that_it_writes(killed, into):
+    assert cli.main(["rollback", "run", "--to-step", "4", "--yes", *into]) == 0
+    assert ("format" in stored(killed.run)) == (not into)
+    written = killed.path / "copy" if into else killed.run
+    assert stored(written)["format"] == FORMAT and audit(written / "journal").problems == []
+    assert read_lines(written / "metrics.jsonl")[-1]["step"] == 4
+
+
+@pytest.mark.parametrize(("release", "images"), [(FOURTH, "none"), (FIFTH, "all"), (SIXTH, "auto")])
+def test_a_download_is_upgraded(tmp_path, release, images):
+    unpack_mirror(tmp_path, release)
+    InProcessWorkspace(tmp_path, release).output("download", "mirror", "run")
+    data = stored(tmp_path / "run")
+    assert (data["format"], data["values"]["data"]["images"]) == (FORMAT, images)
+    assert audit(tmp_path / "run/journal").problems == []
+
+
+@of(FIRST)
+def test_a_role_that_is_started_by_hand_upgrades_only_under_the_lock(killed, monkeypatch):
+    monkeypatch.setattr(setup, "UPGRADE_WAIT_S", 0)
+    with setup.exclusive(RunFolder(killed.run)), pytest.raises(ConfigError, match="is running in"):
+        setup.join(Resolved.read(killed.run))
+    assert "format" not in stored(killed.run)
+
+
+@of(SIXTH)
+def test_a_newer_format_is_refused(killed, capsys):
+    edit(killed.run, {}, format=FORMAT + 1)
+    before = content(killed.run)
+    for command in (
+        "run job.toml --job.dump_folder run",
+        "run --run-folder run",
+        "check job.toml --job.dump_folder run",
+        "rollback run --to-step 4",
+        "export run out",
+        *(f"{name} run" for name in ("status", "report", "samples", "eval")),
+    ):
+        assert cli.main(command.split()) == 2, command
+        assert f"has format {FORMAT + 1}, and this version" in capsys.readouterr().err, command
+    assert content(killed.run) == before
