@@ -55,8 +55,6 @@ def _declaration(found: Definition) -> str:
     if isinstance(node, ast.ClassDef):
         names = [*map(ast.unparse, node.bases)]
         members = [member.node for member in found.members.values()]
-        if names and names[0].startswith("_"):  # a private base shows only as its fields
-            members[:0] = [m.node for m in find(found.module, names.pop(0)).members.values()]
         bases = f"({', '.join(names)})" if names else ""
         body = [_field(m) for m in members if isinstance(m, ast.AnnAssign)]
         if (init := found.members.get("__init__")) and isinstance(init.node, Function):

@@ -351,11 +351,11 @@ def test_a_fork_is_refused_and_heals(run: Run) -> None:
     assert "the ledger is at step 1" in reply.reason
     assert run.begin(B, after(theirs), theirs).decision is Decision.HEAL
     assert run.ledger.next_now(1, "a") is not None  # back from its publish
-    answer = run.ledger.next_now(1, "b", theirs.history_id)
+    answer = run.ledger.next_now(1, "b", theirs.token)
     assert isinstance(answer, NextBatch) and answer.heal
-    assert run.ledger.next_now(1, "a", mine.history_id).heal is False
+    assert run.ledger.next_now(1, "a", mine.token).heal is False
     assert run.ledger.next_now(0, "c", GENESIS).heal is False
-    assert [c.record.token for c in run.journal.commits_after(0)] == [mine.history_id]
+    assert [c.record.token for c in run.journal.commits_after(0)] == [mine.token]
 
 
 # Numeric refusals ---------------------------------------------------------------------------

@@ -1,12 +1,10 @@
 """The loss of a token whose probability has moved since the engine sampled it."""
 
-import copy
 import math
 
 import pytest
 import torch
 
-from torchtitan_rl_ft import TokenInputs
 from torchtitan_rl_ft.trainer.losses import rows
 from torchtitan_rl_ft.trainer.losses.objectives import OBJECTIVES
 from torchtitan_rl_ft.trainer.losses.policy_loss import PolicyLoss, Stat
@@ -85,8 +83,8 @@ def test_a_teacher_sets_the_direction():
 
 
 def weighted_by_engine(t):
-    logprob, advantage, _, _ = t
-    return -t._replace(ratio=None).engine_logprob.exp() * advantage * logprob
+    logprob, advantage, _, _, engine_logprob = t
+    return -engine_logprob.exp() * advantage * logprob
 
 
 @pytest.mark.parametrize("compiled", [False, True])
@@ -94,10 +92,3 @@ def test_an_own_loss_gets_the_engines_logprob_and_the_region(compiled):
     keys = {"function": f"{__file__}:weighted_by_engine", "trust_region": 0.2, "compiled": compiled}
     assert train(0.4, 0.3, 1.0, ratio="later update", **keys)[0] == pytest.approx(-0.3)
     assert train(0.6, 0.3, 1.0, ratio="later update", **keys)[0] == 0
-
-
-def test_token_inputs_remain_a_named_tuple_of_four():
-    tokens = TokenInputs(1, 2, 3, 4, engine_logprob=5)
-    assert tokens == TokenInputs(*tokens) == TokenInputs(**tokens._asdict()) == (1, 2, 3, 4)
-    assert TokenInputs._make(tokens)._replace(ratio=0) == (1, 2, 0, 4)
-    assert copy.deepcopy(tokens).engine_logprob == tokens._replace(ratio=0).engine_logprob == 5

@@ -45,7 +45,8 @@ class Trainer:
         return asyncio.create_task(asyncio.to_thread(self._publisher.publish, version(step)))
 
     def damage(self, step: int) -> None:
-        folder = Path(self.pool.service.weight_servers.locate(version(step)))
+        on_disk = next(self.pool.folder.weights.glob(f"step-{step}-*"), None)
+        folder = on_disk or Path(self.pool.service.weight_servers.locate(version(step)))
         with open(folder / WEIGHTS_FILE, "r+b") as file:
             file.seek(-4, 2)
             file.write(b"\x01\x02\x03\x04")

@@ -5,7 +5,7 @@ Importing this module does not import torch, so that any script can use these ty
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, Self
+from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 if TYPE_CHECKING:
     import numpy as np
@@ -13,19 +13,7 @@ if TYPE_CHECKING:
     from numpy.typing import ArrayLike
 
 
-class _FourTensors(NamedTuple):
-    """Holds the fields of `TokenInputs` that belong to the tuple.
-
-    A user's loss may unpack it into four values, so it cannot get a fifth field.
-    """
-
-    logprob: torch.Tensor
-    advantage: torch.Tensor
-    ratio: torch.Tensor
-    clipped_ratio: torch.Tensor
-
-
-class TokenInputs(_FourTensors):
+class TokenInputs(NamedTuple):
     """The argument of a `LossFunction`: five tensors of one shape, with an element for each token.
 
     Below, `r` is the token's probability under the policy in training, divided by its probability
@@ -40,26 +28,13 @@ class TokenInputs(_FourTensors):
         clipped_ratio: `r`, clipped to the range from 1 - `rl.clip_ratio_low` to
             1 + `rl.clip_ratio_high`.
         engine_logprob: The token's log-probability when the engine sampled it, without a gradient.
-            It is optional in the constructor. Unpacking the tuple gives only the other four fields.
     """
 
+    logprob: torch.Tensor
+    advantage: torch.Tensor
+    ratio: torch.Tensor
+    clipped_ratio: torch.Tensor
     engine_logprob: torch.Tensor
-
-    def __new__(
-        cls,
-        logprob: torch.Tensor,
-        advantage: torch.Tensor,
-        ratio: torch.Tensor,
-        clipped_ratio: torch.Tensor,
-        engine_logprob: Any = None,
-    ) -> Self:
-        self = tuple.__new__(cls, (logprob, advantage, ratio, clipped_ratio))  # type: ignore
-        self.engine_logprob = engine_logprob
-        return self
-
-    def _replace(self, **changes: Any) -> Self:
-        """Return a changed copy. Unlike the inherited method, this one keeps `engine_logprob`."""
-        return type(self)(**{**self._asdict(), **vars(self), **changes})
 
 
 class LossFunction(Protocol):
