@@ -74,7 +74,6 @@ trainer.sealed_batches:SealedBatchLoader __iter__ state_dict load_state_dict
 # SGLang cannot be imported beside a trainer, and attributes of instances are in no class.
 # {a,b} is a place in the next release of SGLang, and that in the locked one, if it has any.
 USED = table("""
-absl/flags/_flagvalues.py _flagvalues
 ray/_private/worker.py _private print_to_stdstream
 setproctitle/__init__.py setproctitle
 sgl_kernel/__init__.py _load_architecture_specific_ops _preload_cuda_library
