@@ -30,7 +30,7 @@ from torchtitan_rl_ft.upgrade import tables
 from torchtitan_rl_ft.upgrade.folder import upgrade
 from torchtitan_rl_ft.upgrade.names import translated
 
-from .harness import read_lines, unpack_mirror
+from .harness import PLUGIN, read_lines, unpack_mirror
 from .in_process import InProcessWorkspace
 from .releases import FIFTH, FIRST, FOURTH, RELEASES, SECOND, SIXTH, THIRD
 
@@ -133,7 +133,16 @@ def test_commands_that_read_leave_the_folder_untouched(killed):
     assert content(killed.run) == before
 
 
-@of(SECOND, THIRD, FOURTH, FIFTH, SIXTH)
+@pytest.mark.extended
+@pytest.mark.timeout(300)  # it imports torch
+def test_an_export_leaves_the_folder_untouched(killed):
+    before = content(killed.run)
+    assert cli.main(["export", "run", "exported"]) == 0
+    assert json.loads((killed.path / "exported/export.json").read_text())["step"] == 4
+    assert content(killed.run) == before
+
+
+@of(*RELEASES[1:])
 def test_an_upgraded_run_has_its_own_prompts(killed):
     upgrade(RunFolder(killed.run))
     job = Resolved.read(killed.run)
@@ -267,9 +276,13 @@ def test_a_download_is_upgraded(tmp_path, release, images):
 @of(FIRST)
 def test_a_role_that_is_started_by_hand_upgrades_only_under_the_lock(killed, monkeypatch):
     monkeypatch.setattr(setup, "UPGRADE_WAIT_S", 0)
+    os.environ.update(killed.env)
+    sys.path.append(str(PLUGIN))
     with setup.exclusive(RunFolder(killed.run)), pytest.raises(ConfigError, match="is running in"):
         setup.join(Resolved.read(killed.run))
     assert "format" not in stored(killed.run)
+    setup.join(Resolved.read(killed.run))
+    assert stored(killed.run)["format"] == FORMAT
 
 
 @of(SIXTH)

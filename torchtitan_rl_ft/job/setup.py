@@ -226,7 +226,6 @@ def join(resolved: Resolved) -> Resolved:
     Returns the configuration with that transport. Raises ConfigError, OSError.
     """
     folder = resolved.run_folder
-    _upgrade_among_roles(folder)
     _leave_former_homes(folder)
     running = any(role.alive() for role in folder.roles())
     resumes = not running and start_state.holds_run(resolved)
@@ -240,6 +239,7 @@ def join(resolved: Resolved) -> Resolved:
         transport.reclaim_memory(resolved)
         resolved, _ = transport.decide(resolved, Session(resolved))
     require_dumps(resolved, model_folder(resolved))
+    _upgrade_among_roles(folder)
     if resumes or not folder.resolved_config.exists():
         _record(resolved, StartWarnings())
     else:

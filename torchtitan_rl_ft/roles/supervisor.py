@@ -83,7 +83,7 @@ def main(
     early: EarlyStart | None = None,
 ) -> int:
     """Run the job to its end, and return the exit code. `checked` comes from the earlier checks,
-    and `check` repeats them after the storage has failed, a download or an upgrade. `early` becomes
+    and `check` repeats them after the storage has failed, or after a download. `early` becomes
     the serving role.
 
     Raises ConfigError, before anything starts, if the run folder does not allow a start.
@@ -102,8 +102,7 @@ def main(
             with job.exclusive(resolved.run_folder, wait=wait):
                 if start.downloads:
                     restore(start.job)
-                upgrade(resolved.run_folder)
-            # Some values follow from the run.
+            # Some values follow from the run, whose last job may have kept its journal locked.
             start = replace(check_again(), downloads=False, code=start.code)
         return _prepare_and_run(start, notifier, storage, early)
 
@@ -127,6 +126,7 @@ def _prepare_and_run(
         if (admitted := admit(checked, stack)) is None:
             return _report_complete(checked.job, notifier)
         resolved = admitted
+        upgrade(folder)  # only now, because a job that is refused leaves the run as it was
         session = Session(resolved)
         start = job.prepare(resolved, session, warnings, code)
         specs = [session.role(s) for s in job.role_specs(resolved.sections, folder)]

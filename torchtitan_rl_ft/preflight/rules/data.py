@@ -7,6 +7,7 @@ from collections.abc import Iterator
 
 from torchtitan_rl_ft.config.derived.converted_model import TEMPLATE_KEY, own_template
 from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.config.origins import Source
 from torchtitan_rl_ft.config.sections.data import DataSection, paths_of
 from torchtitan_rl_ft.preflight.rules.job import CheckedJob
 
@@ -62,7 +63,8 @@ def data_section(job: CheckedJob) -> Iterator[str]:
         if job.resolved.is_set("rl.data_source"):  # it finds the template in the model's folder
             used += ("chat_template",)
         for key in DataSection.__dataclass_fields__:
-            if key not in used and getattr(data, key) != getattr(default, key):
+            is_kept = job.resolved.origins[f"data.{key}"].source is Source.KEPT
+            if key not in used and not is_kept and getattr(data, key) != getattr(default, key):
                 yield job.broken("this key has no effect without data.path", f"data.{key}")
 
 
