@@ -3,9 +3,9 @@
 import json
 
 import pytest
-from compat.harness import unpack
 from data_files import jsonl, sums, write
 from rollout_parts import Host, Running, ScriptedServing
+from upgrade.harness import unpack
 
 from torchtitan_rl_ft.cli import main
 from torchtitan_rl_ft.config.errors import ConfigError

@@ -7,9 +7,9 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from compat import harness
-from compat.releases import FOURTH
 from scripted_evaluation import evaluate_sets
+from upgrade import harness
+from upgrade.releases import FOURTH
 
 from torchtitan_rl_ft import cli
 from torchtitan_rl_ft.commands.evaluate import text

@@ -4,8 +4,8 @@ import json
 import shutil
 
 import pytest
-from compat.harness import unpack
-from compat.releases import FIRST, SECOND, THIRD
+from upgrade.harness import unpack
+from upgrade.releases import FIRST, SECOND, THIRD
 
 from torchtitan_rl_ft.config.resolve import Resolved, resolve
 from torchtitan_rl_ft.job.resuming import changed_keys

@@ -6,9 +6,9 @@ from pathlib import Path
 from typing import Annotated
 
 import pytest
-from compat import harness
-from compat.releases import FIRST
 from config_jobs import GOOD, job
+from upgrade import harness
+from upgrade.releases import FIRST
 
 from torchtitan_rl_ft.commands.key_help import explain_section
 from torchtitan_rl_ft.config import markers as m

@@ -4,7 +4,7 @@ import json
 from pathlib import Path
 
 import pytest
-from compat.harness import unpack
+from upgrade.harness import unpack
 
 from torchtitan_rl_ft.config import resolve as resolving
 from torchtitan_rl_ft.config.loading.conditional_defaults import defaults_in

@@ -6,8 +6,8 @@ import shutil
 import pytest
 import torch
 import transformers
-from compat.harness import unpack
-from compat.releases import RELEASES
+from upgrade.harness import unpack
+from upgrade.releases import RELEASES
 
 from torchtitan_rl_ft import config_registry
 from torchtitan_rl_ft.config import overlay

@@ -13,9 +13,9 @@ from contextlib import closing
 import numpy as np
 import pytest
 import torch
-from compat.harness import unpack
 from safetensors.torch import load_file
 from transformers import AutoModelForCausalLM, AutoTokenizer
+from upgrade.harness import unpack
 
 from torchtitan_rl_ft import files as atomic
 from torchtitan_rl_ft.config.loading.command_line import Override

@@ -6,7 +6,7 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
-from compat import harness
+from upgrade import harness
 
 from torchtitan_rl_ft import cli
 from torchtitan_rl_ft.events.log import EventLog, Kind

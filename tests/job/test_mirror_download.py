@@ -6,8 +6,8 @@ from unittest import mock
 
 import mirror_scene
 import pytest
-from compat.releases import RELEASES
 from mirror_scene import both_stores, content, killed_at, objects, state, tip
+from upgrade.releases import RELEASES
 
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.job.mirror.manifest import Manifests, block_name

@@ -9,8 +9,8 @@ from unittest import mock
 
 import mirror_scene
 import pytest
-from compat.releases import FOURTH
 from mirror_scene import END, content, tip
+from upgrade.releases import FOURTH
 from waiting import wait_for
 
 from torchtitan_rl_ft.config.errors import ConfigError

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from compat import harness
-from compat.releases import FIRST
 from safetensors.numpy import load_file, save_file
+from upgrade import harness
+from upgrade.releases import FIRST
 
 from torchtitan_rl_ft.config.derived.session_identity import frozen
 from torchtitan_rl_ft.config.errors import ConfigError

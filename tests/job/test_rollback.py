@@ -14,8 +14,8 @@ from pathlib import Path
 from unittest import mock
 
 import pytest
-from compat import harness
-from compat.releases import FIRST, RELEASES, THIRD
+from upgrade import harness
+from upgrade.releases import FIRST, RELEASES, THIRD
 
 from torchtitan_rl_ft import cli
 from torchtitan_rl_ft.config.derived import homes

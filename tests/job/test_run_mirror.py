@@ -14,11 +14,11 @@ from unittest import mock
 
 import mirror_scene
 import pytest
-from compat import harness
-from compat.releases import RELEASES
 from mirror_scene import END, both_stores, content, flip, killed_at, objects, on_s3, state, tip
 from run_events import typed
 from s3_server import SECRET, URL
+from upgrade import harness
+from upgrade.releases import RELEASES
 from waiting import until, wait_for
 
 from torchtitan_rl_ft.config.errors import ConfigError

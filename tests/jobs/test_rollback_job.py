@@ -4,11 +4,11 @@ import shlex
 import shutil
 
 import pytest
-from compat.harness import Workspace
-from compat.releases import THIRD
 from job_run import COMMAND, SUPERVISOR, Job
 from kept_responses import trained_responses
 from sample_digests import DUMPS, sample_digests
+from upgrade.harness import Workspace
+from upgrade.releases import THIRD
 
 from torchtitan_rl_ft.events.log import Kind
 

@@ -15,11 +15,11 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from compat.harness import unpack
-from compat.releases import FIRST, SECOND
 from journal_cases import accept, issue, make_batch, make_ledger, member, record, seal
 from rollout_parts import Host, ScriptedServing
 from safetensors.numpy import save
+from upgrade.harness import unpack
+from upgrade.releases import FIRST, SECOND
 
 from torchtitan_rl_ft.events.log import EventList
 from torchtitan_rl_ft.journal.audit import audit, audit_rows

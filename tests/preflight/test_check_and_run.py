@@ -11,9 +11,9 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from compat import harness
-from compat.releases import FIRST
 from safetensors.numpy import load_file, save_file
+from upgrade import harness
+from upgrade.releases import FIRST
 
 from torchtitan_rl_ft import cli, files
 from torchtitan_rl_ft.commands.check import INVALID, WOULD_REFUSE

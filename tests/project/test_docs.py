@@ -20,7 +20,7 @@ FILES = sorted(
     for path in ROOT.glob(pattern)
     # Leave out what runs have written, and the pinned files of releases.
     if path.is_file()
-    and not re.search(r"(__pycache__|outputs|compat/release\w*)/", str(path.relative_to(ROOT)))
+    and not re.search(r"(__pycache__|outputs|upgrade/release\w*)/", str(path.relative_to(ROOT)))
 )
 PAGES = [path for path in FILES if path.suffix == ".md"]
 SOURCES = [f"/{path.relative_to(ROOT)}" for path in FILES if path.suffix == ".py"]

@@ -3,9 +3,9 @@
 import json
 
 import pytest
-from compat.harness import unpack
-from compat.releases import FIFTH, RELEASES, SIXTH
 from shown_responses import HOSTILE, SHOWN, keep, saved_data
+from upgrade.harness import unpack
+from upgrade.releases import FIFTH, RELEASES, SIXTH
 
 from torchtitan_rl_ft import cli
 from torchtitan_rl_ft.reports import status_file

@@ -6,9 +6,9 @@ import shutil
 import sys
 
 import pytest
-from compat.harness import unpack
-from compat.releases import RELEASES
 from rollout_parts import context
+from upgrade.harness import unpack
+from upgrade.releases import RELEASES
 
 from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.plugins.protocols import Prompt

@@ -11,9 +11,9 @@ from dataclasses import replace
 from unittest import mock
 
 import pytest
-from compat import harness
-from compat.releases import THIRD
 from s3_server import URL, S3Server
+from upgrade import harness
+from upgrade.releases import THIRD
 from waiting import wait_for
 
 from torchtitan_rl_ft import cli

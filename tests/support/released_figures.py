@@ -42,7 +42,7 @@ def unpack(case: str, folder: Path) -> Path:
     """Write the run folder of one of CASES into `folder`."""
     archive = GOLDEN / "chaos_run.tar.xz"
     if case == "killed":
-        archive = TESTS / "compat" / "release" / "killed_run.tar.xz"
+        archive = TESTS / "upgrade" / "release" / "killed_run.tar.xz"
     run = folder / "run"
     run.mkdir(parents=True)
     with tarfile.open(archive) as files:

@@ -3,9 +3,9 @@
 import json
 
 import pytest
-from compat.harness import unpack
 
 from torchtitan_rl_ft.config.resolve import Resolved, resolve
+from upgrade.harness import unpack
 
 KEY = "recovery.allowed_stall_s"
 PACKAGE = {"recovery.enable_ft_package": True}

@@ -1,6 +1,6 @@
 """Records what a release stores. Run it with a checkout of that release, never with later code:
 
-PYTHONPATH=CHECKOUT:CHECKOUT/tests/support:tests python -P -m compat.record COMMIT PART...
+PYTHONPATH=CHECKOUT:CHECKOUT/tests/support:tests python -P -m upgrade.record COMMIT PART...
 
 The parts are `run`, `cluster` (cluster.json and nodes.jsonl) and `completed_mirror`.
 """
