@@ -1,10 +1,12 @@
 """Files as people and tools save them give the same rows, or an error that names the place."""
 
 import bz2
+import csv
 import datetime
 import decimal
 import functools
 import gzip
+import io
 import json
 import lzma
 from unittest.mock import Mock
@@ -16,6 +18,7 @@ from data_files import jsonl, pairs, source, sums, turn, write
 
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.data.formats import arrow_rows, json_rows
+from torchtitan_rl_ft.data.records import DataError, DataFile, ReadOptions
 
 PAIRS = [('A café, "large"\nor small?', "007"), ("When?", "2024-01-02")]
 ROWS = [{"question": q, "answer": a} for q, a in PAIRS]
@@ -71,7 +74,10 @@ SAME = {
     "pasted.csv": f"```csv\n{sheet()}```\n",
     "padded.csv": sheet(", "),
     "concatenated.csv": sheet().replace("When", "\ufeffQuestion,Answer\nWhen"),
+    "wrapped.csv": '"Quiz\nquestion,answer"\n"Row\nno.",Question,Answer\n1,'
+    + sheet().partition("\n")[2].replace("When", "2,When"),
     "a.parquet": columnar(TABLE),
+    "pandas.parquet.gzip": columnar(TABLE),
     "a.parquet.gz": gzip.compress(columnar(TABLE)),
     "binary.parquet": columnar(TABLE.cast(pa.schema(dict.fromkeys(ROWS[0], pa.binary())))),
     "stream.arrow": columnar(TABLE, pa.ipc.new_stream),
@@ -116,6 +122,8 @@ REFUSED = {
     "value.csv": ("front,back\nnot output,input\nq,a\n", "line 2: .*line 1 has as many values"),
     "column.csv": ("front\nq1\n\ntext\nq2\n", "line 4: .*line 1 has as many values"),
     "title.csv": ("Questions\nfront;back\nx;y\n", "line 1: .*only column, or a title"),
+    "plural.csv": ("Questions\nprompt\nWhy?\n", "line 1: .*both look like the header"),
+    "levels.csv": ("Questions, week 3\nprompt;level\nWhy?;1\n", "line 1: .*both look like"),
     "wide.csv": (sheet() + "a, b,1\n", "line 5: 3 cells"),
     "short.csv": (sheet() + "a\n", "line 5: no answer"),
     "quote.csv": (sheet() + '"a,1\nb,2\n', "line 5: unbalanced quotes"),
@@ -265,12 +273,48 @@ def test_a_wrong_encoding_neither_garbles_nor_drops_rows(tmp_path, saved, keys, 
         ("Quiz\n\nquestion\na; b\nc\n", {}, [("a; b", None), ("c", None)]),
         ("Questions\nfront;back\nq;a\n", {"prompt_key": "front"}, [("q", None)]),
         ('question\n"a;b"\n"c;d"\n', {}, [("a;b", None), ("c;d", None)]),
+        ("prompt\ntext\n", {"prompt_key": "prompt"}, [("text", None)]),
+        ("text,label\nWhy,question\n", {}, [("Why", "question")]),
         ("front,back\nq,input\n", {"prompt_key": "front", "answer_key": "back"}, [("q", "input")]),
     ],
 )
 def test_every_row_below_the_header_stays_as_it_is(tmp_path, text, keys, expected):
     opened = source(write(tmp_path / "a.csv", text), **keys)
     assert pairs(opened) == expected and not opened.warnings
+
+
+@pytest.mark.parametrize("other", [[], ["level"]], ids=["one column", "two columns"])
+@pytest.mark.parametrize(
+    "prompt",
+    [
+        "Add.\n| Input | Output |\n|---|---|\n| 1 | 2 |\n| 2 | 3 |\n| 3 | 4 |\nGo on.",
+        'Read "this":\nquestion,answer\na,1\nb,2\nc,3\n',
+        "Fill in | Input | Output | for 3",
+        "Define input; output; state",
+    ],
+)
+def test_a_prompt_that_names_columns_is_no_header(tmp_path, prompt, other):
+    prompts = ["first", prompt, "third", "fourth"]
+    with open(tmp_path / "a.csv", "w") as f:
+        csv.writer(f).writerows([cell, *other] for cell in ["prompt", *prompts])
+    assert [p for p, _ in pairs(source(tmp_path / "a.csv"))] == prompts
+
+
+def test_utf8_is_not_garbled_far_into_a_file(tmp_path):
+    content = "q,a\n" + ("x" * 999 + ",1\n") * 2000 + "City?,Łódź\n"
+    with pytest.raises(ConfigError, match="is UTF-8, which data.encoding"):
+        source(write(tmp_path / "a.csv", content), encoding="cp1250")
+    opened = source(write(tmp_path / "a.csv", content.encode("cp1250")), encoding="cp1250")
+    assert pairs(opened)[-1] == ("City?", "Łódź")
+
+
+def test_a_syntax_error_is_reported_without_the_rest_of_the_file(tmp_path, monkeypatch):
+    monkeypatch.setattr(json_rows, "CHUNK", 100)
+    text = io.StringIO(json.dumps(ROWS * 1000, indent=1).replace('"When', "When", 1))
+    file, options = DataFile(tmp_path / "a.json", "a.json"), ReadOptions(max_row_bytes=1000)
+    with pytest.raises(DataError, match="line 7: not valid JSON"):
+        list(json_rows.read_json(file, text, "[\n", options))
+    assert text.tell() < 1000
 
 
 def test_an_unquoted_tsv_in_a_named_encoding(tmp_path):

@@ -101,6 +101,8 @@ def test_a_table_is_found_without_a_prompt_column(opened, name, text):
     [
         ("Levels\nid,note,size\n1,,4\n2,,5\n", {"id": "1", "note": "", "size": "4"}),
         ('id,board\n1,"a|b\nc|d\ne|f\ng|h"\n', {"id": "1", "board": "a|b\nc|d\ne|f\ng|h"}),
+        ('id,task\n1,"a\nprompt,b,c\n"\n', {"id": "1", "task": "a\nprompt,b,c\n"}),
+        ("id,task\n1,a | input | b\n2,c | input | d\n", {"id": "1", "task": "a | input | b"}),
         (",id,size\n0,a,4\n1,b,5\n", {"column_1": "0", "id": "a", "size": "4"}),
         ("# Exported today\nword\nplum\npear\n", {"word": "plum"}),
         ("My words\n\nword\nplum\npear\n", {"word": "plum"}),

@@ -9,7 +9,9 @@ from data_files import pairs, write
 from torchtitan_rl_ft import PluginContext
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import resolve
+from torchtitan_rl_ft.data.formats import read_records
 from torchtitan_rl_ft.data.prompt_source import DatasetSource
+from torchtitan_rl_ft.data.records import DataFile, ReadOptions
 from torchtitan_rl_ft.models.tiny import tiny_tokenizer
 from torchtitan_rl_ft.upgrade.math_problems import MathProblems
 
@@ -42,7 +44,8 @@ def stored(request, tmp_path_factory):
 
 
 def opened(data, path, position):
-    data = replace(data, path=str(path), skip_bad_rows=True)
+    columns = {"prompt_key": "problem", "answer_key": "answer"} if data.prompt_key else {}
+    data = replace(data, path=str(path), skip_bad_rows=True, **columns)
     source = DatasetSource(data, PluginContext(0, tiny_tokenizer(), path.parent), 0, position)
     source.load_state_dict(position)
     return source
@@ -57,6 +60,26 @@ def test_a_stored_run_keeps_its_rows(stored, tmp_path, name):
     assert any("Windows-1252" in warning for warning in source.warnings) == is_garbled
     with pytest.raises((ConfigError, ValueError), match=name):
         opened(replace(stored, guess_text=False), path, position)
+
+
+@pytest.mark.parametrize(
+    ("text", "whole_rows", "rows"),
+    [
+        (
+            "Questions, week 3\nquestion,answer\n1+1,2\n",
+            False,
+            [{"Questions": "question", "week 3": "answer"}, {"Questions": "1+1", "week 3": "2"}],
+        ),
+        ("q,a\n1+1,2\nTotal,1,234\n", False, [{"q": "1+1", "a": "2"}]),
+        (",id,size\n0,a,4\n1,b,5\n", True, [{"0": "1", "a": "b", "4": "5"}]),
+        ('id,task\n1,"a\nprompt,b,c\nd,e,f"\n', True, [{"prompt": "d", "b": "e", "c": 'f"'}]),
+    ],
+)
+def test_a_stored_run_keeps_the_mistakes_of_its_reader(tmp_path, text, whole_rows, rows):
+    """`rows` are those that 0.5.0 read."""
+    file = DataFile(write(tmp_path / "a.csv", text), "a.csv")
+    options = ReadOptions(max_row_bytes=1000, whole_rows=whole_rows, guess_text=True)
+    assert [record.row for record in read_records(file, options, [])] == rows
 
 
 def test_a_run_on_math_problems_keeps_its_rows(tmp_path):

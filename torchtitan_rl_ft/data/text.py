@@ -71,13 +71,17 @@ def _first_undecodable(path: Path, encoding: str) -> tuple[int, str]:
     return 1, ""
 
 
-def refuse_utf8(file: DataFile, start: bytes, encoding: str) -> None:
+def refuse_utf8(file: DataFile, encoding: str) -> None:
     """Raises DataError if `encoding` would garble a UTF-8 file. The key applies to all files of a
     job, and an encoding such as cp1252 accepts nearly any bytes."""
-    if start.isascii() or codecs.lookup(encoding).name.startswith("utf-8"):
+    if codecs.lookup(encoding).name.startswith("utf-8"):
         return
-    with contextlib.suppress(UnicodeDecodeError):
-        codecs.getincrementaldecoder("utf-8")().decode(start, final=len(start) < HEAD_BYTES)
+    with (
+        io.TextIOWrapper(open_bytes(file.path), "utf-8") as text,
+        contextlib.suppress(UnicodeDecodeError),
+    ):
+        if all(map(str.isascii, iter(partial(text.read, HEAD_BYTES), ""))):
+            return
         raise DataError(
             f'{file.name} is UTF-8, which data.encoding = "{encoding}" would garble; save all text '
             "files of the job as UTF-8, and unset the key"

@@ -19,6 +19,7 @@ from torchtitan_rl_ft.data.formats import csv_rows, json_rows
 from torchtitan_rl_ft.data.formats.arrow_rows import MAGIC, read_arrow
 from torchtitan_rl_ft.data.records import DataFile, ReadOptions, Record
 from torchtitan_rl_ft.data.text import COMPRESSIONS, HEAD_BYTES
+from torchtitan_rl_ft.upgrade.csv_header import find_header
 
 _COMPRESSED = {b"\x1f\x8b": ".gz", b"BZh": ".bz2", b"\xfd7zXZ": ".xz", b"\x28\xb5\x2f\xfd": ".zst"}
 _BOMS = (
@@ -43,12 +44,17 @@ def read(file: DataFile, options: ReadOptions, warnings: list[str]) -> Iterator[
         if named == "JSON" or json_rows.looks_like_json(head):
             yield from json_rows.read_json(file, text, head, options)
             return
-        header = csv_rows.find_header(file, head, options)
-        for record in csv_rows.rows_below(header, file, text, head, options, warnings):
-            if isinstance(record.row, dict) and _is_total(*record.row.values()):
-                warnings.append(f"{file.name}, line {record.number}: ignoring the row of totals")
-            else:
-                yield record
+        header = find_header(file, head, options)
+        below = _without_totals(file, csv_rows.cells_below(header, text, head, options), warnings)
+        yield from csv_rows.as_rows(file, header, below, warnings)
+
+
+def _without_totals(file: DataFile, rows: csv_rows.Cells, warnings: list[str]) -> csv_rows.Cells:
+    for number, cells in rows:
+        if isinstance(cells, list) and _is_total(*cells):
+            warnings.append(f"{file.name}, line {number}: ignoring the row of totals")
+        else:
+            yield number, cells
 
 
 def _open_bytes(path: Path) -> Any:

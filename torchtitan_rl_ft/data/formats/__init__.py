@@ -82,14 +82,17 @@ def _reason(file: DataFile, error: Exception) -> str:
 
 
 def _read(file: DataFile, options: ReadOptions, warnings: list[str]) -> Iterator[Record]:
-    with open_bytes(file.path) as f:
-        start = f.read(HEAD_BYTES)
+    with open(file.path, "rb") as f:
+        start = f.read(8)
+    if not start.startswith(MAGIC):  # in a.parquet.gzip, only the columns are compressed
+        with open_bytes(file.path) as f:
+            start = f.read(HEAD_BYTES)
     if start.startswith(MAGIC):
         yield from read_arrow(file, start, options.images)
         return
     named = text_format(file, start)
     encoding = options.encoding or "UTF-8"
-    refuse_utf8(file, start, encoding)
+    refuse_utf8(file, encoding)
     with open_text(file, encoding) as text:
         head = text.read(HEAD_BYTES).lstrip("\ufeff")
     if "\0" in head[:4]:

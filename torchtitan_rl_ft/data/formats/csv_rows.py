@@ -10,7 +10,7 @@ import csv
 import io
 import re
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from itertools import islice
 from typing import IO, Any, NamedTuple
 
@@ -22,10 +22,18 @@ DELIMITERS = ",\t;|"
 HEADER_WITHIN = 50  # lines
 _NO_ROW = re.compile(r'# |```|"?sep=."?$')
 _SPREADSHEET_PADDING = " \t\n\xa0\x1a"
+_EDGE = f"[{DELIMITERS}]"
+_QUOTED = rf'(?:^|(?<={_EDGE})|(?<={_EDGE} ))"(?:[^"]+|"")*+"(?={_EDGE}|$)'
+_RECORD = re.compile(rf'^(?:[^"\n]+|{_QUOTED}|")*+', re.MULTILINE)
+"""A line, with those into which its quoted cells run on, whichever the delimiter is."""
+
+Cells = Iterator[tuple[int, list[str] | BadRow]]
+"""Each row with the line on which it starts."""
 
 
-class _Header(NamedTuple):
+class Header(NamedTuple):
     line: int
+    last_line: int
     delimiter: str
     cells: list[str]
 
@@ -37,27 +45,21 @@ class _Header(NamedTuple):
 def read_csv(
     file: DataFile, text: IO[str], head: str, options: ReadOptions, warnings: list[str]
 ) -> Iterator[Record]:
-    header = find_header(file, head, options)
-    if problem := _doubt(head, header):
+    csv.field_size_limit(max(csv.field_size_limit(), options.max_row_bytes, len(head)))
+    top = _top(head)
+    header = _find_header(file, top, options)
+    if problem := _doubt(top, header, options):
         raise DataError(f"{file.name}, line {header.line}: {problem}")
-    if _above(head, header) and not _names_prompt(header, options):
+    if _above(top, header) and not _names_prompt(header, options):
         warnings.append(f"{file.name}: line {header.line} is the header; lines above are ignored")
-    return rows_below(header, file, text, head, options, warnings)
+    return as_rows(file, header, cells_below(header, text, head, options), warnings)
 
 
-def rows_below(
-    header: _Header,
-    file: DataFile,
-    text: IO[str],
-    head: str,
-    options: ReadOptions,
-    warnings: list[str],
-) -> Iterator[Record]:
+def as_rows(file: DataFile, header: Header, below: Cells, warnings: list[str]) -> Iterator[Record]:
     names = _column_names(file, header)
-    lines = islice(bounded_lines(text, options), header.line, None)
     last_named = max((i for i, cell in enumerate(header.cells, 1) if cell.strip()), default=0)
     short: list[int] = []
-    for number, cells in _cells(lines, header.line, _dialect(head, header), options):
+    for number, cells in below:
         if isinstance(cells, BadRow):
             yield Record(number, cells)
         elif cells in (header.cells, ["```"]) or not "".join(cells).strip(_SPREADSHEET_PADDING):
@@ -81,20 +83,18 @@ def rows_below(
         )
 
 
-def find_header(file: DataFile, head: str, options: ReadOptions) -> _Header:
+def _find_header(file: DataFile, top: dict[int, str], options: ReadOptions) -> Header:
     """The first line of the table's width that names a prompt column. Titles may precede it."""
-    csv.field_size_limit(max(csv.field_size_limit(), options.max_row_bytes, len(head)))
-    lines = _top(head)
     delimiters = "\t" + DELIMITERS if ".tsv" in file.path.suffixes else DELIMITERS
-    if declared := re.fullmatch(r'"?sep=(.)"?', lines[0]):
-        delimiters, lines[0] = declared[1], ""
-    candidates = [_split(n, line, d) for n, line in enumerate(lines, 1) for d in delimiters]
-    named = [h for h in candidates if _names_prompt(h, options)]
+    if declared := re.fullmatch(r'"?sep=(.)"?', top[1]):
+        delimiters, top = declared[1], top | {1: ""}
+    candidates = [_split(n, line, d) for n, line in top.items() for d in delimiters]
+    named = [h for h in candidates if _names_prompt(h, options) and not _is_value(h, candidates)]
     if options.whole_rows:  # no header has to name one, and "text" may be a row's value
         named = [
             h
             for h in named
-            if "prompt" in h.cells or all(row.width < h.width for row in _above(head, h))
+            if "prompt" in h.cells or all(row.width < h.width for row in _above(top, h))
         ]
     if named:
         # "Questions, week 3" is a title if "question,answer" follows.
@@ -105,13 +105,28 @@ def find_header(file: DataFile, head: str, options: ReadOptions) -> _Header:
     return _first_table_line(candidates)
 
 
-def _first_table_line(candidates: list[_Header]) -> _Header:
+def _is_value(line: Header, candidates: list[Header]) -> bool:
+    """Whether a delimiter only happens to be in a row's text, as in "Fill | Input | Output"."""
+    filled = [h for h in candidates if h.width]
+    above = [h for h in filled if h.line < line.line]
+    if not above or _plain(line) or len(line.cells) == 1:
+        return False
+    shapes = {(h.delimiter, len(h.cells)) for h in above if h.line == above[-1].line}
+    others = (h for h in filled if h.line == line.line and h.delimiter != line.delimiter)
+    if any(len(h.cells) > 1 and (h.delimiter, len(h.cells)) in shapes for h in others):
+        return True  # it continues the table above it
+    below = [h for h in filled if h.line > line.line and h.delimiter == line.delimiter]
+    return sum(len(h.cells) > 1 for h in below) <= len(below) / 2
+
+
+def _first_table_line(candidates: list[Header]) -> Header:
     """The first line with at least the usual number of values, which no title has."""
     lines = [h for h in candidates if h.width and not h.cells[0].startswith(("# ", "```"))]
     if not lines:
         return candidates[0]
     top = [h for h in lines if h.line == lines[0].line]
-    numbered = {h.delimiter for h in lines if h.line == top[0].line + 1 and h.cells[0].isdecimal()}
+    after = top[0].last_line + 1
+    numbered = {h.delimiter for h in lines if h.line == after and h.cells[0].isdecimal()}
     for h in top:  # pandas leaves the column of row numbers without a name
         if h.delimiter in numbered and not h.cells[0] and all(h.cells[1:]):
             return h
@@ -124,25 +139,33 @@ def _first_table_line(candidates: list[_Header]) -> _Header:
     if shapes.total() > len(filled) / 3:
         delimiter, usual = max(shapes, key=shapes.__getitem__)
         return next(h for h in lines if h.delimiter == delimiter and h.width >= usual)
-    is_title = widest.line + 1 not in filled and " " in widest.cells[0].strip()
+    is_title = after not in filled and " " in widest.cells[0].strip()
     return next((h for h in lines if is_title and h.line > widest.line), widest)
 
 
-def _doubt(head: str, header: _Header) -> str:
+def _doubt(top: dict[int, str], header: Header, options: ReadOptions) -> str:
     """Why the table could also start elsewhere, so that rows would be lost or made up."""
-    above = _above(head, header)
+    above = _above(top, header)
     # Above a single column, only an empty line tells a title from a value.
-    is_title = header.width == len(above) == 1 and above[0].line < header.line - 1
+    is_title = header.width == len(above) == 1 and above[0].last_line < header.line - 1
     if not is_title and (row := next((h for h in above if h.width >= header.width), None)):
         return (
             f"this looks like the header, but line {row.line} has as many values; delete the "
             "lines above the header, or name the prompt's column in data.prompt_key"
         )
-    below = [line for line in _top(head)[header.line :] if line.strip()]
-    for delimiter in DELIMITERS if header.width == 1 and below else ():
+    below = [line for n, line in top.items() if n > header.line and line.strip()]
+    may_be_title = header.width == 1 or not _plain(header)
+    for delimiter in DELIMITERS if may_be_title and below else ():
         first, *rest = (_split(0, line, delimiter) for line in below)
+        if first.cells == header.cells or not _plain(first):
+            continue
+        if _names_prompt(header, options) and _names_prompt(first, options):
+            return (
+                f"this line and the next one, {excerpt(below[0])}, both look like the header; "
+                "delete a title above the header, or name the prompt's column in data.prompt_key"
+            )
         is_table = all(len(row.cells) == len(first.cells) for row in rest)
-        if first.width > 1 and _plain(first) and rest and is_table:
+        if header.width == 1 and first.width > 1 and rest and is_table:
             return (
                 f"{excerpt(header.cells[0])} could be the only column, or a title above the "
                 f"columns {excerpt(below[0])}; set data.prompt_key to one of those, or put double "
@@ -151,30 +174,37 @@ def _doubt(head: str, header: _Header) -> str:
     return ""
 
 
-def _top(head: str) -> list[str]:
-    return head.split("\n", HEADER_WITHIN)[:HEADER_WITHIN]
+def _top(head: str) -> dict[int, str]:
+    """The lines that may be the header, by number. None begins inside a quoted cell."""
+    top, number = {}, 1
+    for record in _RECORD.finditer(head):
+        top[number] = record[0]
+        if (number := number + 1 + record[0].count("\n")) > HEADER_WITHIN:
+            break
+    return top
 
 
-def _above(head: str, header: _Header) -> list[_Header]:
+def _above(top: dict[int, str], header: Header) -> list[Header]:
     """The lines above the header that are neither empty nor comments."""
-    lines = enumerate(_top(head)[: header.line - 1], 1)
+    lines = ((n, line) for n, line in top.items() if n < header.line)
     rows = (_split(n, line, header.delimiter) for n, line in lines if not _NO_ROW.match(line))
     return [row for row in rows if row.width]
 
 
-def _split(number: int, line: str, delimiter: str) -> _Header:
-    return _Header(number, delimiter, next(csv.reader([line], delimiter=delimiter)))
+def _split(number: int, line: str, delimiter: str) -> Header:
+    cells = next(csv.reader([line.replace("\n", " ")], delimiter=delimiter))
+    return Header(number, number + line.count("\n"), delimiter, cells)
 
 
-def _names_prompt(header: _Header, options: ReadOptions) -> bool:
+def _names_prompt(header: Header, options: ReadOptions) -> bool:
     return any(is_prompt_column(cell, options) for cell in header.cells)
 
 
-def _plain(header: _Header) -> bool:
+def _plain(header: Header) -> bool:
     return all(re.fullmatch(r"(\w+( \w+)?)?", cell) for cell in header.cells)
 
 
-def _column_names(file: DataFile, header: _Header) -> list[str]:
+def _column_names(file: DataFile, header: Header) -> list[str]:
     names = [cell.strip().strip('"') or f"column_{i}" for i, cell in enumerate(header.cells, 1)]
     if twice := [name for name, count in Counter(names).items() if count > 1]:
         raise DataError(
@@ -184,24 +214,23 @@ def _column_names(file: DataFile, header: _Header) -> list[str]:
     return names
 
 
-def _dialect(head: str, header: _Header) -> dict[str, Any]:
+def _dialect(head: str, header: Header) -> dict[str, Any]:
     padded = len(header.cells) > 1 and all(cell.startswith(" ") for cell in header.cells[1:])
     dialect = {"delimiter": header.delimiter, "skipinitialspace": padded, "strict": True}
     if header.delimiter != "\t":
         return dialect
+    below = islice(io.StringIO(head), header.last_line, None)
     try:
-        list(csv.reader(islice(io.StringIO(head), header.line, None), delimiter="\t", strict=True))
+        list(csv.reader(below, delimiter="\t", strict=True))
     except csv.Error as e:
         if "expected after" in str(e):  # "Bonjour" means...: this TSV does not quote its cells
             return {**dialect, "quoting": csv.QUOTE_NONE}
     return dialect
 
 
-def _cells(
-    lines: Iterable[str | BadRow], offset: int, dialect: dict[str, Any], options: ReadOptions
-) -> Iterator[tuple[int, list[str] | BadRow]]:
-    """Each row with the line on which it starts."""
-    last = offset
+def cells_below(header: Header, text: IO[str], head: str, options: ReadOptions) -> Cells:
+    last = header.last_line
+    lines = islice(bounded_lines(text, options), last, None)
 
     def count(line: str | BadRow) -> str:
         nonlocal last
@@ -212,7 +241,7 @@ def _cells(
             csv.field_size_limit(max(csv.field_size_limit(), len(line)))
         return line
 
-    reader = csv.reader(map(count, lines), **dialect)
+    reader = csv.reader(map(count, lines), **_dialect(head, header))
     while True:
         first = last + 1
         try:

@@ -122,7 +122,7 @@ def _values(file: DataFile, text: IO[str]) -> Iterator[tuple[int, Any, bool]]:
                 yield line + window.count("\n", at, start), value, in_array
             line, at = line + window.count("\n", at, end), end
         except (ValueError, RecursionError) as e:
-            if more := text.read(max(CHUNK, 4 * (len(window) - at))):
+            if _needs_more(e) and (more := text.read(max(CHUNK, 4 * (len(window) - at)))):
                 window, at = window[at:] + more, 0
                 continue
             if start == len(window) and not in_array:
@@ -130,6 +130,13 @@ def _values(file: DataFile, text: IO[str]) -> Iterator[tuple[int, Any, bool]]:
             line += window.count("\n", at, getattr(e, "pos", start))
             problem = _explain(e) if start < len(window) else _NO_END
             raise DataError(f"{file.name}, line {line}: {problem}") from None
+
+
+def _needs_more(error: Exception) -> bool:
+    """Whether the end of the window, which may cut a word or an escape, can be the cause."""
+    if not isinstance(error, json.JSONDecodeError):
+        return False
+    return error.msg.startswith("Unterminated") or error.pos + 16 > len(error.doc)
 
 
 def _unwrap(value: Any, options: ReadOptions) -> list[Any]:
