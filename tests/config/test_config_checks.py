@@ -116,7 +116,10 @@ BROKEN = [
         ["rl.groups_per_step = 5", "rl.samples_per_prompt = 3", f"{FT}.replica_groups", "14 or 16"],
     ),
     ("--rl.groups_per_step 0", ["rl.groups_per_step = 0"]),
-    ("--training.global_batch_size 64", ["training.global_batch_size = 64", "= 128 samples"]),
+    (
+        "--training.global_batch_size 64",
+        ["training.global_batch_size = 64", "rl.samples_per_prompt"],
+    ),
     ("--training.local_batch_size 0", ["training.local_batch_size = 0"]),
     # numeric guards
     ("--recovery.phase_timeout_s 0", ["recovery.phase_timeout_s = 0"]),
@@ -156,7 +159,7 @@ BROKEN = [
     ("--training.steps 0", ["training.steps = 0"]),
     ("--training.max_norm 0", ["training.max_norm = 0", "set it to 1e9"]),
     ("--lr_scheduler.min_lr_factor=-1", ["lr_scheduler.min_lr_factor = -1"]),
-    ("--comm.mode fake_backend", ["comm.mode", "remove the key"]),
+    ("--comm.mode fake_backend", ["remove comm.mode", "dry runs"]),
     ("--training.max_norm=-1", ["training.max_norm = -1"]),
     (
         "--rollout.max_response_tokens 17",

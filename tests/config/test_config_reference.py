@@ -11,14 +11,18 @@ import pytest
 from start_state_table import TABLE
 
 from torchtitan_rl_ft.cli import main
-from torchtitan_rl_ft.commands.key_help import explain_section
+from torchtitan_rl_ft.commands.key_help import explain_section, list_keys
 from torchtitan_rl_ft.config.listing import shown
+from torchtitan_rl_ft.config.loading.command_line import Override
 from torchtitan_rl_ft.config.loading.toml_file import shipped
 from torchtitan_rl_ft.config.markdown import from_help
+from torchtitan_rl_ft.config.markers import OnlyDefault
 from torchtitan_rl_ft.config.origins import Source
 from torchtitan_rl_ft.config.reference import tables
-from torchtitan_rl_ft.config.resolve import resolve
+from torchtitan_rl_ft.config.registry import base_default
+from torchtitan_rl_ft.config.resolve import resolve, resolve_overrides
 from torchtitan_rl_ft.config.schema.keys import load_schema
+from torchtitan_rl_ft.preflight.checks import check
 
 PAGE = Path(__file__).parents[2] / "docs/reference/configuration.md"
 
@@ -35,6 +39,9 @@ def test_every_key_is_listed_with_the_default_that_a_job_gets(tmp_path, monkeypa
     monkeypatch.chdir(tmp_path)
     job, page = resolve(["--fault_tolerance.enable", "--job.no-use_gpus"]), tables()
     for key in load_schema().all_keys():
+        if not key.is_listed:
+            assert f"`{key.name}`" not in page or key.name == "mode"
+            continue
         section = page.partition(f"### [{key.section}]")[2].partition("\n#")[0]
         [default] = re.findall(rf"^\| `{key.name}`.*? \| (?:`(.*?)`)?", section, re.M)
         if job.origins[key.path].source in (Source.DEFAULT, Source.REGISTRY):
@@ -48,19 +55,30 @@ def test_help_says_where_our_default_differs_from_torchtitans(capsys) -> None:
     assert said.count("Default in this package") == 1
 
 
-@pytest.mark.parametrize(
-    "argv",
-    [
-        ["--parallelism.pipeline_parallel_schedule=GPipe"],
-        ["--checkpoint.initial_load_model_only=false", "--checkpoint.initial_load_path=/x"],
-        ["--debug.spmd_typechecking=true"],
-        ["--checkpoint.initial_load_path=/x", "--checkpoint.no-enable", "--rollout.no-journal"],
-    ],
-)
-def test_an_ignored_key_of_torchtitan_causes_a_warning(argv, tmp_path, capsys) -> None:
+def test_an_ignored_key_of_torchtitan_causes_a_warning(tmp_path, capsys) -> None:
+    argv = ["--checkpoint.initial_load_path=/x", "--checkpoint.no-enable", "--rollout.no-journal"]
     assert main(["check", "--quick", "rl_ft.toml", f"--job.dump_folder={tmp_path}", *argv]) == 0
-    key = argv[0][2:].partition("=")[0]
-    assert re.search(f"warning: {key} = .* has no effect", capsys.readouterr().err)
+    said = capsys.readouterr().err
+    assert re.search("warning: checkpoint.initial_load_path = .* has no effect", said)
+
+
+@pytest.mark.parametrize(
+    "key", [key for key, _ in load_schema().markers(OnlyDefault)], ids=lambda key: key.path
+)
+def test_a_key_that_cannot_act_accepts_only_its_default(key) -> None:
+    def problems(value):
+        return check(resolve_overrides([Override(key.path, value)])).problems
+
+    default = base_default(key)
+    assert problems(default) == []
+    [problem] = problems({"bool": not default, "int": 2, "list": [["a"]]}.get(key.type.base, "a"))
+    assert problem.startswith(f"remove {key.path} = ")
+
+
+def test_the_help_leaves_out_unlisted_keys(capsys) -> None:
+    list_keys()
+    explain_section("parallelism")
+    assert "pipeline_parallel" not in capsys.readouterr().out
 
 
 def test_help_becomes_markdown() -> None:

@@ -70,12 +70,12 @@ def test_the_trainer_config_has_a_field_for_each_of_our_keys() -> None:
 
 def test_every_key_has_a_help_text() -> None:
     for section in load_schema().sections.values():
-        assert set(help_texts(section)) == set(section.keys), section.name
+        assert set(help_texts(section)) == set(section.listed), section.name
 
 
 def test_no_help_text_outlives_its_key_in_torchtitan() -> None:
     for name, texts in TITAN_HELP.items():
-        assert set(texts) == set(load_schema().sections[name].keys), name
+        assert set(texts) == set(load_schema().sections[name].listed), name
 
 
 def test_nothing_is_both_known_and_retired() -> None:

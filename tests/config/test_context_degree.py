@@ -33,12 +33,6 @@ def test_given_ranks_must_be_a_multiple():
     assert RANKS in problem and DEGREE in problem
 
 
-@pytest.mark.parametrize("name", ["load_balancer", "ptrr_mask_key"])
-def test_torchtitans_balancing_is_reported_as_unused(name):
-    key = f"parallelism.context_parallel_{name}"
-    assert any(key in text and "no effect" in text for text in check(job(f"--{key}=ptrr")).warnings)
-
-
 @pytest.mark.parametrize(
     ("heads", "ranks", "own"),
     [((32, 8), 4, (8, 2)), ((32, 4), 8, (4, 1)), ((28, 4), 8, (4, 1)), ((9, 3), 2, (6, 2))],

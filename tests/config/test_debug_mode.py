@@ -148,17 +148,6 @@ def test_a_template_that_names_no_file_per_rollout(tmp_path, template, said):
             ["--rollout.save_debug_rollout_data", DUMPS, "--rollout.save_debug_train_data", DUMPS],
             ["same files", "rollout.save_debug_train_data", "rollout.save_debug_rollout_data"],
         ),
-        (
-            [
-                "--rollout.save_debug_train_data",
-                DUMPS,
-                "--fault_tolerance.ranks_per_group",
-                "2",
-                "--parallelism.pipeline_parallel_degree",
-                "2",
-            ],
-            ["rollout.save_debug_train_data", "parallelism.pipeline_parallel_degree = 2"],
-        ),
     ],
 )
 def test_keys_that_contradict_each_other(tmp_path, argv, parts):

@@ -32,5 +32,5 @@ def test_a_terminal_gets_the_keys_that_differ_from_their_defaults(listed):
 
 
 def test_a_pipe_and_the_flag_get_every_key(listed):
-    every = {key.path for key in load_schema().all_keys()}
+    every = {key.path for key in load_schema().all_keys() if key.is_listed}
     assert listed(terminal=False) == listed("--all-keys", terminal=True) == every

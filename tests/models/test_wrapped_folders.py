@@ -174,7 +174,6 @@ def test_samples_end_where_engines_stop_being_right(tmp_path, variant, changes, 
     [
         "parallelism.tensor_parallel_degree=2",
         "parallelism.spmd_backend=full_dtensor",
-        "debug.spmd_typechecking=true",
     ],
 )
 def test_what_needs_the_native_decoder_is_refused(tmp_path, flag):

@@ -168,7 +168,11 @@ def test_the_table_of_time_limits_has_every_timeout_and_its_defaults(tmp_path, m
             seconds = [job.get(key) / (1000 if key.endswith("_ms") else 1) for job in jobs]
             shown = ", ".join(dict.fromkeys(f"{s:,g}" if s else "off" for s in seconds))
             assert defaults.removesuffix(" †") == shown, key
-    limits = {k.path for k in load_schema().all_keys() if re.search(r"timeout(_m?s\w*)?$", k.name)}
+    limits = {
+        k.path
+        for k in load_schema().all_keys()
+        if k.is_listed and re.search(r"timeout(_m?s\w*)?$", k.name)
+    }
     assert limits - listed == set()
 
 

@@ -86,6 +86,5 @@ SETTINGS = {
         "compile__enable": True,
         "compile__backend": "aot_eager",
         "activation_checkpoint__mode": "full",
-        "debug__spmd_typechecking": True,
     },
 }

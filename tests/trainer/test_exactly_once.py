@@ -271,7 +271,6 @@ def test_everything_resumes_from_one_step_whatever_else_is_there(tmp_path):
             told = json.loads(marker.read_text()) | {"step": 9, "token": "0" * 32}
             marker.write_text(json.dumps(told)) if marked else marker.unlink()
         run.set(
-            checkpoint__load_step=9,
             checkpoint__initial_load_path=str(saved.with_name("step-9-00000000")),
         )
         run.start_all()

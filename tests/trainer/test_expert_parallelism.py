@@ -26,7 +26,6 @@ LAYOUTS = {
     "ep_and_tp": {"ranks": 2, EP: 2, TP: 2},
     "partial_dtensor": {"ranks": 2, EP: 2, "parallelism__spmd_backend": "partial_dtensor"},
     "full_dtensor": {"ranks": 2, EP: 2, "parallelism__spmd_backend": "full_dtensor"},
-    "type_checked": {"ranks": 2, "debug__spmd_typechecking": True},
 }
 MODES = {
     "recipe": {

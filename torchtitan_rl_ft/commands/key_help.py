@@ -43,7 +43,7 @@ def list_keys() -> None:
         print(f"  {path:{width}}  {meaning}")
     print("\nAll keys:\n")
     for section in load_schema().sections.values():
-        keys = ", ".join(section.keys)
+        keys = ", ".join(section.listed)
         print(textwrap.fill(f"[{section.name}] {keys}", WIDTH, subsequent_indent=INDENT))
     print("\n`torchtitan help SECTION` explains a section's keys, with their types and defaults.")
 
@@ -56,7 +56,7 @@ def explain_section(name: str) -> None:
             f"unknown section [{name}]{near_miss(name, sections)}; `torchtitan help` lists them"
         )
     texts = help_texts(section)
-    for key in section.keys.values():
+    for key in section.listed.values():
         print(f"{key.path} = {key.default!r}  ({key.type})")
         _indented(texts.get(key.name, ""))
         if (default := base_default(key)) != key.default:

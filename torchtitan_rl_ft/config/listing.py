@@ -19,9 +19,11 @@ ORIGIN_COLUMN = 52
 
 def show(resolved: Resolved, console: Console | None = None, *, all_keys: bool = False) -> None:
     """Print `section.key`, value and origin. A pipe gets a tab-separated line for every key. A
-    terminal gets only those that differ from their defaults, unless `all_keys` is set."""
+    terminal gets only those that differ from their defaults, unless `all_keys` is set. An unlisted
+    key is printed only if it differs."""
     console = console or Console()
-    rows = [(path, shown(resolved.get(path)), origin) for path, origin in resolved.origins.items()]
+    paths = [k.path for k in load_schema().all_keys() if k.is_listed or _differs(resolved, k.path)]
+    rows = [(path, shown(resolved.get(path)), resolved.origins[path]) for path in paths]
     rows = [tuple(_encodable(cell, console.encoding) for cell in row) for row in rows]
     if not console.is_terminal:
         for row in rows:

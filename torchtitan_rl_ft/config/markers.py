@@ -165,6 +165,18 @@ class NoEffect(Marker):
         return f"Accepted, no effect: {self.reason}.{allowed}"
 
 
+@dataclass(frozen=True, eq=False)
+class Unlisted(Marker):
+    """Users have no reason to set the key, so the help and the reference leave it out."""
+
+
+@dataclass(frozen=True, eq=False)
+class OnlyDefault(Unlisted):
+    """One of TorchTitan's keys that cannot act in these jobs. Any other value is an error."""
+
+    reason: str
+
+
 # Conditional defaults -------------------------------------------------------------------------
 
 GROWS_WITH_MODEL = Flag("The default grows by 10 s for each GB of the trainer's weights.")

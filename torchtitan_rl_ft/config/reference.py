@@ -39,7 +39,7 @@ def _notes(declared: Iterable[Marker]) -> list[str]:
 
 def _section(title: str, section: Section) -> str:
     texts, rows = help_texts(section), []
-    for key in section.keys.values():
+    for key in section.listed.values():
         value = base_default(key)
         default = shown(value) if value is not None or key.type.optional else ""
         default = f"`{default}`" if default else ""
@@ -58,7 +58,8 @@ def _conditional_defaults() -> str:
     rows = []
     for key, rule in load_schema().markers(Supplied):
         value = rule.value.text if isinstance(rule.value, Computed) else f"`{shown(rule.value)}`"
-        rows.append((f"`{key.path}`", rule.jobs, value))
+        if key.is_listed:
+            rows.append((f"`{key.path}`", rule.jobs, value))
     order = (
         "These defaults depend on the job. Where several rows of a key apply, the last one wins."
     )
@@ -82,12 +83,15 @@ def _retired() -> str:
     for path, remedy in RETIRED.items():
         names.setdefault(remedy, []).append(f"`{path}`" if "." in path else f"`[{path}]`")
     rows = [("<br>".join(paths), from_help(remedy)) for remedy, paths in names.items()]
-    rule = "A job refuses these sections and keys of TorchTitan. Most are from its version 0.2."
+    rule = (
+        "A job refuses these sections and keys of TorchTitan. Most are from its version 0.2. Its "
+        "other keys that this page does not list must keep their defaults."
+    )
     return "\n\n".join(["## Unsupported keys", rule, table(("section or key", "remedy"), rows)])
 
 
 def _marked(section: Section, flag: Flag) -> Iterator[str]:
-    keys = section.keys.values()
+    keys = section.listed.values()
     if flag in section.markers:
         yield f"all of `[{section.name}]`"
     elif names := [f"`{key.name}`" for key in keys if flag in key.markers]:

@@ -81,11 +81,6 @@ def _check_model(resolved: Resolved, config: Any, lora: Lora | None) -> str:
     if spec := resolved.sections.rl.loss_function:
         load_loss(spec)
     model_config = config.model_spec.model
-    pipeline = "parallelism.pipeline_parallel_degree"
-    if resolved.get(pipeline) > 1 and config.model_spec.pipelining_fn is None:
-        raise ConfigError(
-            f"this model does not support pipeline parallelism: {resolved.where(pipeline)}"
-        )
     try:
         model_config.update_from_config(config=config)
         with torch.device("meta"):

@@ -19,9 +19,9 @@ from torchtitan_rl_ft.config.loading.command_line import Override
 from torchtitan_rl_ft.config.loading.file_paths import marked_values
 from torchtitan_rl_ft.config.loading.file_values import Values
 from torchtitan_rl_ft.config.loading.toml_file import shipped
-from torchtitan_rl_ft.config.markers import DATA_PATH, NODE_FOLDER, PER_START, PLUGIN
+from torchtitan_rl_ft.config.markers import DATA_PATH, NODE_FOLDER, PER_START, PLUGIN, OnlyDefault
 from torchtitan_rl_ft.config.origins import DEFAULT, Origin, Source
-from torchtitan_rl_ft.config.registry import BASE, OWN_MODULE, registry_values
+from torchtitan_rl_ft.config.registry import BASE, OWN_MODULE, base_default, registry_values
 from torchtitan_rl_ft.config.resolve import Resolved, is_left_unset, names_recipe, new_job
 from torchtitan_rl_ft.config.schema.keys import TITAN_SNAPSHOT, load_schema
 from torchtitan_rl_ft.config.sections import Sections
@@ -95,6 +95,9 @@ def _with_todays_keys(stored: dict[str, Any], origins: dict[str, Origin]) -> Val
     for key, spellings in tables.RESPELLED.items():
         for new in [new for old, new in spellings.items() if key in found and found[key] == old]:
             found[key] = new
+    for key, _ in load_schema().markers(OnlyDefault):  # other values had no effect
+        if found.get(key.path) != base_default(key):
+            found[key.path], origins[key.path] = base_default(key), DEFAULT
     ours = {*Sections.__dataclass_fields__, *json.loads(TITAN_SNAPSHOT.read_text())["sections"]}
     values: Values = {name: {} for name in load_schema().sections}
     for key in load_schema().all_keys():

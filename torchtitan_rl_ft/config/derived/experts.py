@@ -35,10 +35,6 @@ def check_experts(job: Resolved, experts: Experts | None, hidden_dim: int) -> No
             f"{job.where(tensor)} must split an expert's width of {hidden_dim} into multiples of "
             f"{Experts.ALIGNMENT}; lower it, or set {DEGREE}"
         )
-    elif job.get(forced := "debug.moe_force_load_balance"):
-        raise ModelConfigError(
-            f"{job.where(forced)} would train other experts than the engines use; leave it out"
-        )
     elif job.get("compile.enable") and "model" in job.get("compile.components"):
         precision = "training.mixed_precision_param"  # a CPU computes in float32 unless it is set
         if job.get(precision) != "bfloat16" or not (job.is_set(precision) or on_gpus(job.values)):

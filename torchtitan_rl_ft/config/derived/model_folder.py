@@ -124,7 +124,6 @@ def _check_wrapped(resolved: Resolved, model: WrappedArchitecture) -> None:
     for key, refused in {
         "parallelism.tensor_parallel_degree": get("parallelism.tensor_parallel_degree") > 1,
         "parallelism.spmd_backend": get("parallelism.spmd_backend") == "full_dtensor",
-        "debug.spmd_typechecking": get("debug.spmd_typechecking"),
     }.items():
         if refused:
             raise ModelConfigError(

@@ -56,6 +56,6 @@ def data_parallel_parts(
 ) -> int:
     """Parts into which a batch is split: replica groups times data-parallel ranks."""
     model_parallel = math.prod(
-        parallelism[f"{name}_parallel_degree"] for name in ("context", "tensor", "pipeline")
+        parallelism[f"{name}_parallel_degree"] for name in ("context", "tensor")
     )
     return replica_groups * max(1, ranks_per_group // max(1, model_parallel))

@@ -15,7 +15,7 @@ from torchtitan_rl_ft.config.schema.titan_help import TITAN_HELP
 
 
 def help_texts(section: Section) -> dict[str, str]:
-    """Each key's help, on one line. Keys without help are left out."""
+    """Each listed key's help, on one line. Keys without help are left out."""
     docs = dict(TITAN_HELP.get(section.name, {}))
     for path, name in _sources(section):
         docs |= _field_docs(path, name)
@@ -23,7 +23,7 @@ def help_texts(section: Section) -> dict[str, str]:
         no_effect = (marker.note for marker in key.markers if isinstance(marker, NoEffect))
         if text := next(no_effect, None):
             docs[key.name] = text
-    return {key: docs[key] for key in section.keys if docs.get(key)}
+    return {key: docs[key] for key in section.listed if docs.get(key)}
 
 
 def own_markers(section: Section, key: Key) -> list[Marker]:

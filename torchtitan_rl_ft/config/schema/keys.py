@@ -25,6 +25,7 @@ from torchtitan_rl_ft.config.markers import (
     Needs,
     Refused,
     Supplied,
+    Unlisted,
     Unused,
     markers_of_section,
 )
@@ -60,6 +61,10 @@ class Key:
     def path(self) -> str:
         return f"{self.section}.{self.name}"
 
+    @property
+    def is_listed(self) -> bool:
+        return not any(isinstance(marker, Unlisted) for marker in self.markers)
+
 
 @dataclass(frozen=True)
 class Section:
@@ -70,6 +75,11 @@ class Section:
 
     markers: tuple[Marker, ...] = ()
     """Those that all its keys have."""
+
+    @property
+    def listed(self) -> dict[str, Key]:
+        """The keys that the help and the reference show."""
+        return {name: key for name, key in self.keys.items() if key.is_listed}
 
 
 def tower_hint(unknown: str) -> str:
@@ -97,7 +107,7 @@ class Schema:
         table, _, field = name.partition(".")
         if (key := self.sections[section].keys.get(table)) and key.type.base == "table":
             return f"""; give the table as JSON: --{key.path} '{{"{field}": ...}}'"""
-        if hint := near_miss(name, self.sections[section].keys):
+        if hint := near_miss(name, self.sections[section].listed):
             return hint.replace("mean '", f"mean '{section}.")
         others = [s for s, found in self.sections.items() if name in found.keys]
         return f"; did you mean '{others[0]}.{name}'?" if len(others) == 1 else ""

@@ -1,15 +1,11 @@
-"""The help of TorchTitan's keys. Its own texts describe pre-training, where many keys act
-differently. These say what a key does in our jobs, and when it is refused or ignored."""
+"""The help of TorchTitan's listed keys. Its own texts describe pre-training, where many keys act
+differently. These say what a key does in our jobs, and when it is refused."""
 
 TITAN_HELP: dict[str, dict[str, str]] = {
     "training": {
         "local_batch_size": (
             "Rows of up to seq_len tokens in one rank's micro-batch. Lower it to save memory; the "
             "batch of a step stays the same."
-        ),
-        "global_batch_size": (
-            "Leave it out. A batch has rl.groups_per_step x rl.samples_per_prompt samples, and any "
-            "other number except -1 is refused."
         ),
         "seq_len": (
             "Maximum tokens in a row, into which the trainer packs samples. It must be at least "
@@ -22,10 +18,6 @@ TITAN_HELP: dict[str, dict[str, str]] = {
         "enable_cpu_offload": (
             "Keep parameters, gradients and optimizer state in host memory, to save GPU memory. "
             'Refused on a CPU, and with fault_tolerance.process_group = "nccl".'
-        ),
-        "disable_cuda_graphs": (
-            "False is ignored with a warning: trainers use no CUDA graphs, because the shapes of "
-            "micro-batches vary."
         ),
         "dtype": (
             "The dtype in which parameters, gradients and optimizer state are stored. With LoRA "
@@ -110,22 +102,10 @@ TITAN_HELP: dict[str, dict[str, str]] = {
             "How TorchTitan represents sharded tensors. LoRA needs spmd_types, and models that "
             "train through transformers refuse full_dtensor."
         ),
-        "pipeline_parallel_degree": (
-            "More than 1 is refused: pipeline parallelism is not supported."
-        ),
-        "module_fqns_per_model_part": "The modules of each pipeline stage.",
-        "pipeline_parallel_first_stage_less_layers": "Layers taken off the first pipeline stage.",
-        "pipeline_parallel_last_stage_less_layers": "Layers taken off the last pipeline stage.",
-        "pipeline_parallel_layers_per_stage": "Layers in each pipeline stage.",
-        "pipeline_parallel_schedule": "Name of the pipeline's schedule.",
-        "pipeline_parallel_schedule_csv": "File with a custom pipeline schedule.",
-        "pipeline_parallel_microbatch_size": "Rows in a micro-batch of the pipeline.",
         "context_parallel_degree": (
             "Ranks that split the tokens of each row, so that long samples fit in memory "
             "(docs/reference/context-parallelism.md)."
         ),
-        "context_parallel_load_balancer": "How TorchTitan would spread a row over the ranks.",
-        "context_parallel_ptrr_mask_key": "The attention mask for TorchTitan's ptrr balancer.",
         "expert_parallel_degree": (
             "Ranks over which the experts are spread (docs/reference/moe.md). It must divide both "
             "the number of experts and the ranks that share a model. More than 1 is refused for a "
@@ -139,10 +119,6 @@ TITAN_HELP: dict[str, dict[str, str]] = {
         "initial_load_path": (
             "Absolute path of a checkpoint whose weights a new run starts from. The step count and "
             "the optimizer start afresh. Refused with LoRA."
-        ),
-        "initial_load_model_only": (
-            "Read only the weights from initial_load_path. Even with false, the step count and the "
-            "optimizer start afresh."
         ),
         "initial_load_in_hf": (
             "initial_load_path holds Hugging Face safetensors. You do not need this for "
@@ -162,10 +138,6 @@ TITAN_HELP: dict[str, dict[str, str]] = {
             "`torchtitan export` use the training dtype."
         ),
         "keep_latest_k": "How many of the newest checkpoints to keep. 0: all. 1 is refused.",
-        "load_step": (
-            "Ignored with a warning: a run resumes from its newest checkpoint. To return to an "
-            "earlier step, use `torchtitan rollback`."
-        ),
         "exclude_from_loading": (
             "Parts of a checkpoint that a resume skips: optimizer, lr_scheduler, train_state or "
             "rng. Refused with rollout.journal, except for an optimizer without state."
@@ -235,10 +207,6 @@ TITAN_HELP: dict[str, dict[str, str]] = {
         ),
         "save_traces_folder": "Folder for the flight recorder's dumps, relative to the run folder.",
         "save_traces_file_prefix": "Start of a dump's file name. The rank follows it.",
-        "mode": (
-            "Leave it out. fake_backend and local_tensor are TorchTitan's dry runs, which cannot "
-            "train a job. torchcomms has not been tested."
-        ),
     },
     "metrics": {
         "log_freq": (
@@ -250,7 +218,6 @@ TITAN_HELP: dict[str, dict[str, str]] = {
         ),
         "disable_color_printing": "Leave color codes out of the trainers' logs.",
         "save_tb_folder": "Folder for TensorBoard's files, relative to the run folder.",
-        "save_for_all_ranks": "Ignored with a warning: metrics are written once for the whole run.",
         "enable_wandb": "Send the run's metrics to Weights & Biases.",
     },
     "profiling": {
@@ -277,24 +244,15 @@ TITAN_HELP: dict[str, dict[str, str]] = {
         "seed": (
             "Seed for the trainers' random numbers. rl.seed is the one for prompts and sampling."
         ),
-        "spmd_typechecking": (
-            "Ignored: TorchTitan's fault-tolerant trainer does not check sharding types. Refused "
-            "with LoRA, and for models that train through transformers."
-        ),
         "deterministic": "Make trainers use PyTorch's deterministic algorithms.",
         "deterministic_warn_only": (
             "With deterministic, an operator that has no such algorithm causes a warning instead "
             "of an error."
         ),
-        "moe_force_load_balance": (
-            "Refused for a mixture of experts, because trainers would choose other experts than "
-            "the engines. Dense models ignore it."
-        ),
         "detect_anomaly": (
             "Run the trainers in autograd's anomaly mode, which shows the forward operator behind "
             "a failed backward pass. It is slow."
         ),
-        "batch_invariant": "Refused: TorchTitan's trainer does not support it.",
         "print_config": "Write TorchTitan's config to each trainer's log.",
         "save_config_file": (
             "Write TorchTitan's config to this JSON file, relative to the run folder."

@@ -19,6 +19,7 @@ from torchtitan_rl_ft.config.markers import (
     GpuDefault,
     Marker,
     Needs,
+    OnlyDefault,
     Refused,
     Unused,
     unless,
@@ -40,19 +41,13 @@ _SEQ_LEN = Computed(
     f"the sum of both token limits, rounded up to a multiple of {ROW_MULTIPLE}", _longest_row
 )
 _CONTEXT = "parallelism.context_parallel_degree"
-_ALREADY_BALANCED = Unused(
-    Condition(_CONTEXT, "any degree, because ranks divide attention by heads", lambda job: True)
-)
-_FRESH_OPTIMIZER = Unused(
-    Condition("checkpoint.initial_load_path", "any initial_load_path", lambda job: True)
-)
-_NO_TYPE_CHECKS = Unused(Condition("parallelism.spmd_backend", "any back end", lambda job: True))
+_ALREADY_BALANCED = OnlyDefault("ranks divide attention by heads, which needs no balancing")
 _SAVES_COLOCATED = Condition(
     "rollout.placement",
     'checkpoints and rollout.placement = "colocated"',
     lambda job: job.get("checkpoint.enable") and job.get("rollout.placement") == "colocated",
 )
-_NO_PIPELINE = Unused(when("parallelism.pipeline_parallel_degree", 1))
+_NO_PIPELINE = OnlyDefault("pipeline parallelism is not supported")
 
 
 def _in_modes(*modes: str) -> Refused:
@@ -60,7 +55,9 @@ def _in_modes(*modes: str) -> Refused:
 
 
 TITAN_MARKERS: dict[str, list[Marker]] = {
-    # In a run that began without it, this default would change the random numbers.
+    "training.global_batch_size": [
+        OnlyDefault("a batch has rl.groups_per_step x rl.samples_per_prompt samples")
+    ],
     "training.local_batch_size": [
         MUTABLE,
         SETS_PACE,
@@ -72,6 +69,7 @@ TITAN_MARKERS: dict[str, list[Marker]] = {
     "training.disable_cuda_graphs": [
         MUTABLE,
         Automatic(True, when("fault_tolerance.enable", True), "fault_tolerance.enable"),
+        OnlyDefault("trainers use no CUDA graphs, because the shapes of micro-batches vary"),
     ],
     "training.gc_freq": [MUTABLE],
     "training.gc_debug": [MUTABLE],
@@ -80,6 +78,7 @@ TITAN_MARKERS: dict[str, list[Marker]] = {
     "optimizer.param_groups": [SELECTS_OPTIMIZER],
     "parallelism": [MUTABLE],
     "parallelism.tensor_parallel_degree": [SETS_PACE],
+    "parallelism.pipeline_parallel_degree": [_NO_PIPELINE],
     "parallelism.module_fqns_per_model_part": [_NO_PIPELINE],
     "parallelism.pipeline_parallel_first_stage_less_layers": [_NO_PIPELINE],
     "parallelism.pipeline_parallel_last_stage_less_layers": [_NO_PIPELINE],
@@ -98,15 +97,23 @@ TITAN_MARKERS: dict[str, list[Marker]] = {
         NODE_FOLDER,
         Unused(when("checkpoint.enable", False)),
     ],
-    "checkpoint.initial_load_model_only": [INITIAL_LOAD, _FRESH_OPTIMIZER],
+    "checkpoint.initial_load_model_only": [
+        INITIAL_LOAD,
+        OnlyDefault("the step count and the optimizer always start afresh"),
+    ],
     "checkpoint.initial_load_in_hf": [INITIAL_LOAD],
     "checkpoint.initial_load_in_hf_quantized": [INITIAL_LOAD],
     "checkpoint.last_save_model_only": [MUTABLE],
     "checkpoint.last_save_in_hf": [MUTABLE],
     "checkpoint.export_dtype": [MUTABLE],
-    # In a run that began without it, this default would remove checkpoints.
     "checkpoint.keep_latest_k": [MUTABLE, Default(3, Case.REAL_SIZE)],
-    "checkpoint.load_step": [MUTABLE],
+    "checkpoint.load_step": [
+        MUTABLE,
+        OnlyDefault(
+            "a run resumes from its newest checkpoint, and `torchtitan rollback RUN --to-step N` "
+            "returns to an earlier one"
+        ),
+    ],
     "checkpoint.enable_first_step_checkpoint": [MUTABLE],
     "checkpoint.async_mode": [MUTABLE, Automatic("async", _SAVES_COLOCATED, "colocation")],
     "checkpoint.mirror": [
@@ -125,15 +132,26 @@ TITAN_MARKERS: dict[str, list[Marker]] = {
     "activation_checkpoint.visualize_memory_budget_pareto": [_in_modes("memory_budget")],
     "compile": [MUTABLE],
     "comm": [MUTABLE],
+    "comm.mode": [
+        OnlyDefault("TorchTitan's dry runs cannot train a job, and torchcomms is untested")
+    ],
     "comm.save_traces_folder": [OUTPUT_PATH],
     "comm.init_timeout_seconds": [Default(600, Case.REAL_SIZE)],
     "comm.train_timeout_seconds": [Default(300, Case.REAL_SIZE)],
     "metrics": [MUTABLE],
+    "metrics.save_for_all_ranks": [OnlyDefault("metrics are written once for the whole run")],
     "metrics.save_tb_folder": [OUTPUT_PATH],
     "profiling": [MUTABLE],
     "profiling.save_memory_snapshot_folder": [OUTPUT_PATH],
     "profiling.save_traces_folder": [OUTPUT_PATH],
-    "debug.spmd_typechecking": [MUTABLE, _NO_TYPE_CHECKS],
+    "debug.spmd_typechecking": [
+        MUTABLE,
+        OnlyDefault("TorchTitan's fault-tolerant trainer does not check sharding types"),
+    ],
+    "debug.moe_force_load_balance": [
+        OnlyDefault("trainers would choose other experts than the engines use")
+    ],
+    "debug.batch_invariant": [OnlyDefault("TorchTitan's trainer does not support it")],
     "debug.detect_anomaly": [MUTABLE],
     "debug.print_config": [MUTABLE],
     "debug.save_config_file": [OUTPUT_PATH, MUTABLE],

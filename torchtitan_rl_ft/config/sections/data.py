@@ -11,6 +11,7 @@ from torchtitan_rl_ft.config.markers import (
     SELECTS_PROMPTS,
     SHAPES_SAMPLES,
     SHAPES_SCORES,
+    Unlisted,
     Unused,
     every_key,
     unless,
@@ -141,9 +142,9 @@ class DataSection:
     encoding: str = ""
     """Encoding of all the job's text files, such as "cp1252", "gbk" or "utf-16". Empty: UTF-8."""
 
-    guess_text: bool = False
+    guess_text: Annotated[bool, Unlisted()] = False
     """Guess the encoding and compression of text files, and drop a CSV file's rows of totals. This
-    can garble text, so set it only for a run that began so."""
+    can garble text. Only a stored run that began so has it."""
 
     skip_bad_rows: bool = False
     """Leave out unusable rows with a warning instead of refusing the data."""

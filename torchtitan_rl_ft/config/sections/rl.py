@@ -21,6 +21,7 @@ from torchtitan_rl_ft.config.markers import (
     Default,
     Needs,
     Refused,
+    Unlisted,
     Unused,
     unless,
     when,
@@ -187,9 +188,11 @@ class RLSection:
     """Plug-in that supplies prompts, as module:name or file.py:name
     (docs/reference/sampling.md#plug-ins)."""
 
-    data_source_as_json: Annotated[bool, MUTABLE, Unused(unless("data.path", ""))] = False
+    data_source_as_json: Annotated[bool, MUTABLE, Unused(unless("data.path", "")), Unlisted()] = (
+        False
+    )
     """Give your code the answers and columns of `data_source` as JSON has them: tuples as lists,
-    and dict keys as text. Set it only for a run that began so."""
+    and dict keys as text. Only a stored run that began so has it."""
 
     reward: Annotated[
         str | list[str],

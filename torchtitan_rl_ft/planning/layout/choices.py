@@ -110,7 +110,7 @@ def frozen_ranks(plan: JobPlan) -> int:
 def _fewest_ranks(job: Resolved) -> int:
     """The smallest replica group that has room for the job's parallel degrees."""
     degrees = job.values["parallelism"]
-    names = ("tensor_parallel", "context_parallel", "pipeline_parallel", "data_parallel_shard")
+    names = ("tensor_parallel", "context_parallel", "data_parallel_shard")
     ranks = math.prod(max(1, degrees[f"{name}_degree"]) for name in names)
     ranks = math.lcm(ranks, max(1, job.get(EXPERT_DEGREE)))
     ranks *= max(1, degrees["data_parallel_replicate_degree"])

@@ -93,7 +93,7 @@ def dump_files(job: CheckedJob) -> Iterator[str]:
 
 
 def debug_modes(job: CheckedJob) -> Iterator[str]:
-    rollout, get = job.resolved.sections.rollout, job.resolved.get
+    rollout = job.resolved.sections.rollout
     if rollout.debug_mode == DebugMode.ROLLOUT_ONLY:
         if rollout.load_debug_rollout_data:
             yield job.broken("only train_only can load dumps", MODE, LOAD)
@@ -101,6 +101,3 @@ def debug_modes(job: CheckedJob) -> Iterator[str]:
             yield job.broken("rollout_only needs a path for the dumps it writes", MODE, SAVE)
     if rollout.debug_mode == DebugMode.TRAIN_ONLY and not rollout.load_debug_rollout_data:
         yield job.broken("train_only needs the path of the dumps to train on", MODE, LOAD)
-    pipeline = "parallelism.pipeline_parallel_degree"
-    if rollout.save_debug_train_data and get(pipeline) > 1:
-        yield job.broken("training dumps do not support pipeline parallelism", TRAIN, pipeline)

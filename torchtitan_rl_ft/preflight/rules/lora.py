@@ -21,7 +21,6 @@ _REFUSED = {
     "checkpoint.initial_load_path": "name the base in model.hf_assets_path, and an adapter in "
     + PATH_KEY,
     "fault_tolerance.module_fqns_per_model_fragment": "use fault_tolerance.num_fragments",
-    "debug.spmd_typechecking": "turn it off",
 }
 
 

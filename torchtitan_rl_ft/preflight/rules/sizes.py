@@ -19,7 +19,6 @@ def parallelism(job: CheckedJob) -> Iterator[str]:
             "data_parallel_replicate_degree",
             "context_parallel_degree",
             "tensor_parallel_degree",
-            "pipeline_parallel_degree",
         )
     ]
     shard = "parallelism.data_parallel_shard_degree"
@@ -71,8 +70,6 @@ def batch(job: CheckedJob) -> Iterator[str]:
     yield from job.positive("training", "local_batch_size", "seq_len")
     for problem in job.positive("training", "steps"):
         yield f"{problem}; to score a model without training, use `torchtitan eval`"
-    if job.resolved.get("comm.mode") in ("fake_backend", "local_tensor"):
-        yield job.broken("TorchTitan's dry runs cannot train a job; remove the key", "comm.mode")
     samples = rl.groups_per_step * rl.samples_per_prompt
     degrees = job.resolved.values["parallelism"]
     parts = data_parallel_parts(ft.replica_groups, ft.ranks_per_group, degrees)
@@ -89,14 +86,6 @@ def batch(job: CheckedJob) -> Iterator[str]:
             "rl.samples_per_prompt",
             "fault_tolerance.replica_groups",
             "fault_tolerance.ranks_per_group",
-        )
-    if job.resolved.get("training.global_batch_size") not in (-1, samples):
-        yield job.broken(
-            f"a batch holds groups_per_step x samples_per_prompt = {samples} samples; leave "
-            "global_batch_size out",
-            "training.global_batch_size",
-            "rl.groups_per_step",
-            "rl.samples_per_prompt",
         )
 
 

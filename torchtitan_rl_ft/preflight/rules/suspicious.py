@@ -28,12 +28,6 @@ def _inputs(job: CheckedJob) -> Iterator[str]:
     path = job.resolved.sections.model.hf_assets_path
     if path and not (job.starting or job.machine.exists(path) or is_hub_name(path)):
         yield job.broken("the model directory does not exist yet", "model.hf_assets_path")
-    if job.resolved.get("checkpoint.load_step") != -1:
-        yield job.broken(
-            "this has no effect, because a run resumes from its newest checkpoint; to go back to a "
-            "step, use `torchtitan rollback RUN --to-step N [--into NEW]`",
-            "checkpoint.load_step",
-        )
 
 
 def _learning(job: CheckedJob) -> Iterator[str]:
@@ -78,11 +72,6 @@ def _learning(job: CheckedJob) -> Iterator[str]:
     meant = seed.source in (Source.COMMAND_LINE, model.source)  # or a flag replaced a tiny model
     if sections.model.hf_assets_path and sections.model.init_seed and meant:
         yield job.broken("this seeds only the tiny model's weights; use rl.seed", "model.init_seed")
-    if job.resolved.get("metrics.save_for_all_ranks"):
-        yield job.broken(
-            "TensorBoard and W&B are written once per run, not per rank",
-            "metrics.save_for_all_ranks",
-        )
 
 
 def _loss(job: CheckedJob) -> Iterator[str]:

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from torchtitan_rl_ft.config.markers import Needs, Refused, Unused
+from torchtitan_rl_ft.config.markers import Needs, OnlyDefault, Refused, Unused
+from torchtitan_rl_ft.config.registry import base_default
 from torchtitan_rl_ft.config.schema.keys import load_schema
 from torchtitan_rl_ft.preflight.rules.job import CheckedJob
 
@@ -14,6 +15,9 @@ def problems(job: CheckedJob) -> Iterator[str]:
         if job.resolved.get(key.path) and not job.resolved.get(needed.path):
             yield _message(job, key.path, needed.path)
     yield from _messages(job, Refused, changed=True)
+    for key, marker in load_schema().markers(OnlyDefault):
+        if job.resolved.is_set(key.path) and job.resolved.get(key.path) != base_default(key):
+            yield f"remove {job.resolved.where(key.path)}: {marker.reason}"
 
 
 def warnings(job: CheckedJob) -> Iterator[str]:
