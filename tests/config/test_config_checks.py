@@ -103,7 +103,7 @@ BROKEN = [
     ("--fault_tolerance.heal_address host:port", [f"{FT}.heal_address"]),
     (
         "--fault_tolerance.heartbeat_timeout_ms 100",
-        [f"{FT}.heartbeat_interval_ms", f"{FT}.heartbeat_timeout_ms"],
+        ["100 ms between heartbeats", f"{FT}.heartbeat_timeout_ms"],
     ),
     (
         "--fault_tolerance.quorum_timeout_s 1",
@@ -225,7 +225,7 @@ BROKEN = [
     ("--weights.stall_timeout_s 0", ["weights.stall_timeout_s = 0"]),
     ("--weights.fetch_timeout_s -1", ["weights.fetch_timeout_s = -1"]),
     (
-        "--weights.stall_timeout_s 60",
+        "--weights.stall_timeout_s 60 --weights.fetch_timeout_s 60",
         ["weights.stall_timeout_s = 60", "weights.fetch_timeout_s = 60", "no other holder"],
     ),
     ("--weights.ucx_port_range 46000", ["weights.ucx_port_range = '46000'", "FIRST-LAST"]),
@@ -248,7 +248,7 @@ BROKEN = [
     ),
     ("--recovery.exit_interval 0", ["recovery.exit_interval = 0", "none"]),
     ("--recovery.exit_duration_in_mins -1", ["recovery.exit_duration_in_mins = -1.0"]),
-    ("--recovery.autoresume_interval 0", ["recovery.adlr_autoresume_interval = 0"]),
+    ("--recovery.adlr_autoresume_interval 0", ["recovery.adlr_autoresume_interval = 0"]),
     (
         "--recovery.autoresume_file x",
         ["recovery.autoresume_file = 'x'", "recovery.adlr_autoresume = False"],

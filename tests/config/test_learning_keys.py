@@ -249,8 +249,8 @@ NOT_LEARNING = {
         request_timeout_s max_concurrent_groups weight_transport pause_mode install_timeout_s
         publish_buffer_mb journal""",
     FT: """enable process_group process_group_timeout_ms replica_id group_size min_replica_size
-        replica_groups ranks_per_group heartbeat_interval_ms heartbeat_timeout_ms join_timeout_ms
-        quorum_tick_ms lighthouse_min_replicas quorum_timeout_s quorum_retries connect_timeout_s
+        replica_groups ranks_per_group heartbeat_timeout_ms join_timeout_ms
+        lighthouse_min_replicas quorum_timeout_s quorum_retries
         manager_timeout_s max_commit_retries heal_address heal_port heal_warn_share""",
 }
 """Keys for the initial model, speed, memory, faults and reports, by section."""

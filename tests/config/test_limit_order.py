@@ -8,7 +8,7 @@ from upgrade.harness import unpack
 
 from torchtitan_rl_ft.config import resolve as resolving
 from torchtitan_rl_ft.config.loading.conditional_defaults import defaults_in
-from torchtitan_rl_ft.config.loading.limit_order import PHASE, PHASES, SILENCE, SUM
+from torchtitan_rl_ft.config.loading.limit_order import PHASE, PHASES, SILENCE, SUM, VOTE
 from torchtitan_rl_ft.config.markers import Case
 from torchtitan_rl_ft.preflight.checks import all_warnings
 from torchtitan_rl_ft.preflight.rules.job import CheckedJob, Machine
@@ -113,3 +113,19 @@ def test_an_order_that_would_end_a_healthy_role_gets_a_warning(words, text):
 def test_a_limit_below_one_heartbeat_is_refused():
     (problem,) = timeouts(CheckedJob(job(f"--{SILENCE} 0.5"), Machine()))
     assert "between two heartbeats" in problem
+
+
+@pytest.mark.parametrize(
+    ("words", "key", "value"),
+    [
+        ("--data.path a.csv", VOTE, 300),
+        ("--data.path a.csv --comm.init_timeout_seconds 200", VOTE, 160),
+        (f"--data.path a.csv --{SILENCE} 400", "fault_tolerance.quorum_retries", 499),
+        ("--weights.stall_timeout_s 60", "weights.fetch_timeout_s", 720),
+        ("--observability.ettr_window_s 20", "observability.ettr_sample_s", 2),
+    ],
+)
+def test_a_derived_limit_follows_its_key(words, key, value):
+    resolved = job(words)
+    assert resolved.get(key) == value and not problems(resolved)
+    assert resolved.with_overrides([]).values == resolved.values

@@ -64,6 +64,6 @@ def test_a_damaged_or_missing_file_ends_nobody(leases, file):
     assert leases.members() == ["a:1"]
 
 
-@pytest.mark.parametrize(("interval_ms", "timeout_ms"), [(10, 300), (500, 1500), (4000, 5000)])
-def test_the_server_timeout_follows_the_heartbeat_interval(interval_ms, timeout_ms):
-    assert server_timeout_ms(FaultToleranceSection(heartbeat_interval_ms=interval_ms)) == timeout_ms
+@pytest.mark.parametrize(("limit_ms", "timeout_ms"), [(5000, 300), (200, 200)])
+def test_the_server_timeout_is_three_heartbeats_at_most(limit_ms, timeout_ms):
+    assert server_timeout_ms(FaultToleranceSection(heartbeat_timeout_ms=limit_ms)) == timeout_ms

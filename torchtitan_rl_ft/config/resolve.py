@@ -120,7 +120,8 @@ class Resolved:
         return [
             f"{path} = {self.get(path)!r} ({origin})"
             for path, origin in self.origins.items()
-            if origin.source in (Source.AUTOMATIC, Source.CHOSEN, Source.KEPT)
+            if origin.source in (Source.CHOSEN, Source.KEPT)
+            or (origin.source is Source.AUTOMATIC and load_schema().find(path).is_listed)
         ]
 
     @property
@@ -466,16 +467,20 @@ class _Draft:
             if own or unset or origin.is_conditional_default:
                 self.put(key.path, rule.value_in(self.job()), Origin(Source.CHOSEN, rule.why))
 
-    def finish(self) -> Resolved:
-        """Derive the automatic values, replacing any that were derived earlier."""
-        given = self.origins[mirror.KEY]
-        self.put(mirror.KEY, mirror.normalized(self.get(mirror.KEY), given), given)
+    def put_automatic_values(self) -> None:
         for path, origin in self.origins.items():
             if origin.source is Source.AUTOMATIC:
                 self.put(path, load_schema().find(path).default, DEFAULT)
         for path, (value, why) in automatic_values(self.job()).items():
             self.put(path, value, Origin(Source.AUTOMATIC, why))
+
+    def finish(self) -> Resolved:
+        """Derive the automatic values, replacing any that were derived earlier."""
+        given = self.origins[mirror.KEY]
+        self.put(mirror.KEY, mirror.normalized(self.get(mirror.KEY), given), given)
+        self.put_automatic_values()
         self.fit_limits()
+        self.put_automatic_values()  # some follow a limit
         if (groups := splittable_groups(self.values)) is not None:
             path = "rl.groups_per_step"
             origin = self.origins[path]

@@ -33,6 +33,7 @@ from torchtitan_rl_ft.supervisor.lease_heartbeats import INTERVAL_S, LeaseWatch,
 if TYPE_CHECKING:
     from torchtitan_rl_ft.config.resolve import Resolved
 
+_QUORUM_TICK_MS = 50
 _REBIND_TIMEOUT_S = 10.0
 _POLLS_PER_MARK = 4  # more often than the hang detector looks
 _CONNECT_TIMEOUT = timedelta(seconds=10)
@@ -71,7 +72,7 @@ def start_server(section: FaultToleranceSection, port: int) -> tuple[Any, str]:
         bind=f"{own_address()}:{port}",
         min_replicas=section.lighthouse_min_replicas or section.min_replica_size,
         join_timeout_ms=section.join_timeout_ms,
-        quorum_tick_ms=section.quorum_tick_ms,
+        quorum_tick_ms=_QUORUM_TICK_MS,
         heartbeat_timeout_ms=section.heartbeat_timeout_ms,
     )
     # The server reports the host name, which need not resolve to loopback.

@@ -357,7 +357,7 @@ def with_scaled_limits(resolved: Resolved) -> Resolved:
     identify a session, which compares these keys between jobs."""
     largest = stored_parameters(model_folder(resolved)) * ITEM_BYTES[trained_dtype(resolved)]
     for key in load_schema().marked(GROWS_WITH_MODEL):
-        if resolved.origins[key].is_default:
+        if not resolved.is_set(key):
             limit_s = scaled_s(resolved.get(key), largest)
             resolved = resolved.with_choice(key, limit_s, "for the size of the model")
     return resolved

@@ -11,11 +11,11 @@ from __future__ import annotations
 import contextlib
 
 from torchtitan_rl_ft.config.sections import FaultToleranceSection
+from torchtitan_rl_ft.config.sections.fault_tolerance import HEARTBEAT_INTERVAL_MS
 from torchtitan_rl_ft.liveness.leases import Leases
 
-MIN_SERVER_TIMEOUT_MS = 300
 MISSED_HEARTBEATS = 3
-INTERVAL_S = MIN_SERVER_TIMEOUT_MS / MISSED_HEARTBEATS / 1000
+INTERVAL_S = HEARTBEAT_INTERVAL_MS / 1000
 """A silent group gets heartbeats as often as a running one must send them."""
 
 KEEP_EXPIRED_S = 60.0
@@ -24,8 +24,7 @@ KEEP_EXPIRED_S = 60.0
 
 def server_timeout_ms(section: FaultToleranceSection) -> int:
     """Long enough for a running group to stay in by its own heartbeats."""
-    short_ms = max(MIN_SERVER_TIMEOUT_MS, MISSED_HEARTBEATS * section.heartbeat_interval_ms)
-    return min(short_ms, section.heartbeat_timeout_ms)
+    return min(MISSED_HEARTBEATS * HEARTBEAT_INTERVAL_MS, section.heartbeat_timeout_ms)
 
 
 class LeaseWatch:

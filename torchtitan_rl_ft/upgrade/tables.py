@@ -57,6 +57,9 @@ NEW_DEFAULTS = (
     # These follow the host.
     "fault_tolerance.process_group",
     "training.disable_cuda_graphs",
+    # These follow other keys.
+    "fault_tolerance.manager_timeout_s",
+    "observability.ettr_sample_s",
     # Safe defaults: failed calls, and calls that overlap.
     "environment.error_reward",
     "environment.timeout_reward",

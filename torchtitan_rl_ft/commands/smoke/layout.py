@@ -66,7 +66,6 @@ class SmokeLayout:
             keys["training.mixed_precision_param"] = "bfloat16"
             keys["fault_tolerance.process_group"] = "nccl"
             keys["fault_tolerance.process_group_timeout_ms"] = 60_000  # NCCL connects slowly
-            keys["fault_tolerance.manager_timeout_s"] = 120
             keys["rollout.engine_start_timeout_s"] = WAIT_S
             keys["rollout.health_check_timeout"] = 120.0
             # Left alone, SGLang would fill the GPU with a cache for this small model.

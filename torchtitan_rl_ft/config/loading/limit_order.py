@@ -18,6 +18,7 @@ SILENCE = "recovery.rank_silence_timeout_s"
 PHASE = "recovery.phase_timeout_s"
 PHASES = "recovery.phase_timeouts"
 TRAIN = "comm.train_timeout_seconds"
+VOTE = "fault_tolerance.manager_timeout_s"
 INIT = "comm.init_timeout_seconds"
 
 Get = Callable[[str], Any]
@@ -45,7 +46,8 @@ def collective_orders(get: Get) -> Iterator[Order]:
         yield Order(TRAIN, INIT, "because startup takes longer than a step")
         why = "so that a lost group is noticed before the waiting ranks time out"
         yield Order(SUM, TRAIN, why)
-        yield Order(SUM, "fault_tolerance.manager_timeout_s", why)
+        if get(VOTE) != get(TRAIN):  # it is equal unless it is set
+            yield Order(SUM, VOTE, why)
 
 
 def hang_orders(get: Get, silence_is_set: bool) -> Iterator[Order]:

@@ -60,6 +60,15 @@ DELETED = {
     "rl.max_reward_failures": (
         'remove it. If the model makes your code fail, set environment.error_reward = "lowest"'
     ),
+    "fault_tolerance.connect_timeout_s": (
+        "remove it. For more than 20 s, raise fault_tolerance.heartbeat_timeout_ms"
+    ),
+    "fault_tolerance.heartbeat_interval_ms": (
+        "remove it. To allow a longer silence, raise fault_tolerance.heartbeat_timeout_ms"
+    ),
+    "fault_tolerance.quorum_tick_ms": (
+        "remove it. To wait longer for late groups, raise fault_tolerance.join_timeout_ms"
+    ),
     "recovery.autoresume": "write recovery.adlr_autoresume",
     "recovery.autoresume_interval": "write recovery.adlr_autoresume_interval",
 }

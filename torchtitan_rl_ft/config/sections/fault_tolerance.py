@@ -23,8 +23,10 @@ from torchtitan_rl_ft.config.markers import (
     Default,
     NoEffect,
     Refused,
+    Unlisted,
     Unused,
     every_key,
+    unless,
     when,
 )
 from torchtitan_rl_ft.config.ranges import (
@@ -34,6 +36,9 @@ from torchtitan_rl_ft.config.ranges import (
     PositiveInt,
     Range,
 )
+
+HEARTBEAT_INTERVAL_MS = 100
+"""Between a group's heartbeats to the lighthouse."""
 
 _ENABLE, _METHOD = "fault_tolerance.enable", "fault_tolerance.semi_sync_method"
 _OFF = when(_ENABLE, False)
@@ -49,6 +54,18 @@ _GRADIENTS_ON_GPUS = Condition(
     "job.use_gpus",
     "fault tolerance on GPUs and no CPU offload",
     lambda job: job.get(_ENABLE) and not job.get("training.enable_cpu_offload") and job.on_gpus,
+)
+_QUORUM, _COLLECTIVE = "fault_tolerance.quorum_timeout_s", "comm.train_timeout_seconds"
+_EVERY_SECOND = Automatic(
+    Computed("one for each second", lambda job: max(1, job.get(_QUORUM) - 1)),
+    unless(_QUORUM, 300),
+    _QUORUM,
+)
+# The ranks of a group reach a vote as far apart as they reach a collective.
+_AS_A_COLLECTIVE = Automatic(
+    Computed(_COLLECTIVE, lambda job: max(1, job.get(_COLLECTIVE))),
+    when(_ENABLE, True),
+    _COLLECTIVE,
 )
 _CONTEXT = "parallelism.context_parallel_degree"
 _DEGREES = ("context_parallel", "tensor_parallel", "data_parallel_shard", "data_parallel_replicate")
@@ -139,17 +156,11 @@ class FaultToleranceSection:
     ranks_per_group: Annotated[PositiveInt, MUTABLE, SETS_PACE, _ROOM_FOR_CONTEXT] = 1
     """Number of ranks (processes) in each replica group."""
 
-    heartbeat_interval_ms: Annotated[PositiveInt, MUTABLE] = 100
-    """Milliseconds between a group's heartbeats to the lighthouse."""
-
     heartbeat_timeout_ms: Annotated[PositiveInt, MUTABLE] = 5000
     """Milliseconds without a heartbeat after which the lighthouse considers a group dead."""
 
     join_timeout_ms: Annotated[PositiveInt, MUTABLE] = 1000
     """Milliseconds that the lighthouse waits for late groups once it could form a quorum."""
-
-    quorum_tick_ms: Annotated[PositiveInt, MUTABLE] = 50
-    """Milliseconds between the lighthouse's attempts to form a quorum."""
 
     # A smaller minimum would form quorums that cannot commit; a larger one would stall groups
     # that can.
@@ -166,14 +177,11 @@ class FaultToleranceSection:
     """Seconds that a group waits for a quorum before it fails. It keeps waiting while another group
     is working or waiting for a batch."""
 
-    quorum_retries: Annotated[NonNegativeInt, MUTABLE] = 299
+    quorum_retries: Annotated[NonNegativeInt, MUTABLE, _EVERY_SECOND] = 299
     """Retries of a quorum request within quorum_timeout_s, for example while the lighthouse
     restarts. They are quorum_timeout_s / (quorum_retries + 1) seconds apart."""
 
-    connect_timeout_s: Annotated[PositiveInt, MUTABLE] = 20
-    """Timeout for connecting to a torchft manager or the lighthouse, in seconds."""
-
-    manager_timeout_s: Annotated[PositiveInt, MUTABLE, Default(300, Case.REAL_SIZE)] = 60
+    manager_timeout_s: Annotated[PositiveInt, MUTABLE, _AS_A_COLLECTIVE, Unlisted()] = 100
     """Timeout for a commit vote, and for a stall in the state transfer of a heal, in seconds."""
 
     max_commit_retries: Annotated[PositiveInt, MUTABLE] = 20
@@ -201,3 +209,8 @@ class FaultToleranceSection:
     quantize_bits: Annotated[int, _EIGHT_OR_FOUR, _QUANTIZED_ONLY] = 8
     """Bits per value of a quantized pseudo-gradient. 8 sends about a quarter of the bytes of
     float32, and 4 about an eighth, with a larger rounding error (docs/reference/semi_sync.md)."""
+
+    @property
+    def connect_timeout_s(self) -> float:
+        """Timeout for connecting to a torchft manager or the lighthouse."""
+        return max(20, self.heartbeat_timeout_ms / 1000)

@@ -9,6 +9,10 @@ from torchtitan_rl_ft.config.markers import (
     COMMAND,
     MUTABLE,
     READ_ONCE_BY_SERVING,
+    Automatic,
+    Computed,
+    Condition,
+    Unlisted,
     Unused,
     every_key,
     when,
@@ -19,15 +23,23 @@ from torchtitan_rl_ft.config.ranges import (
     PositiveFloat,
 )
 
+_WINDOW = "observability.ettr_window_s"
+_FOLLOWS_WINDOW = Automatic(
+    Computed("a tenth of the window", lambda job: job.get(_WINDOW) / 10),
+    Condition(_WINDOW, "a short window", lambda job: 0 < job.get(_WINDOW) < 3000),
+    _WINDOW,
+)
+
 
 @every_key(MUTABLE)
 @dataclass(kw_only=True, slots=True)
 class ObservabilitySection:
     ettr_window_s: PositiveFloat = 3600.0
     """Length in seconds of the sliding window for the effective training time ratio, ETTR
-    (docs/internals/ettr.md)."""
+    (docs/internals/ettr.md). It is sampled every 300 s, or ten times in a window if that is more
+    often."""
 
-    ettr_sample_s: PositiveFloat = 300.0
+    ettr_sample_s: Annotated[PositiveFloat, _FOLLOWS_WINDOW, Unlisted()] = 300.0
     """Seconds between ETTR samples."""
 
     status_page: bool = True

@@ -5,7 +5,24 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Annotated
 
-from torchtitan_rl_ft.config.markers import GROWS_WITH_MODEL, OUTPUT_PATH, Unused, every_key, when
+from torchtitan_rl_ft.config.markers import (
+    GROWS_WITH_MODEL,
+    OUTPUT_PATH,
+    Automatic,
+    Computed,
+    Condition,
+    Unlisted,
+    Unused,
+    every_key,
+    when,
+)
+
+_STALL = "weights.stall_timeout_s"
+_OUTLASTS_STALLS = Automatic(
+    Computed("twelve stalls", lambda job: 12.0 * job.get(_STALL)),
+    Condition(_STALL, "a longer stall_timeout_s", lambda job: job.get(_STALL) > 5),
+    _STALL,
+)
 
 
 @every_key(Unused(when("rollout.weight_transport", "disk")))
@@ -37,7 +54,7 @@ class WeightsSection:
     """A tmpfs in which each weight server keeps two versions. Huge pages make it faster; see
     `torchtitan doctor`."""
 
-    piece_mb: int = 32
+    piece_mb: Annotated[int, Unlisted()] = 32
     """Size in MB of the largest single write between weight servers. On a slow link, writes shrink
     to one checksummed chunk of up to 4 MB. Chunks that arrived intact are kept when a transfer
     fails."""
@@ -46,7 +63,7 @@ class WeightsSection:
     """A transfer fails if no piece arrives for this long. Another weight server is then asked.
     Registering memory for RDMA does not count."""
 
-    fetch_timeout_s: Annotated[float, GROWS_WITH_MODEL] = 60.0
+    fetch_timeout_s: Annotated[float, GROWS_WITH_MODEL, _OUTLASTS_STALLS, Unlisted()] = 60.0
     """Time limit of one transfer between two weight servers, after both have registered their
     memory."""
 

@@ -10,6 +10,7 @@ from torchtitan_rl_ft.config.loading.automatic import on_gpus
 from torchtitan_rl_ft.config.markers import NoEffect
 from torchtitan_rl_ft.config.ranges import BELOW_ONE, NOT_NEGATIVE, ZERO_TO_ONE
 from torchtitan_rl_ft.config.schema.keys import load_schema
+from torchtitan_rl_ft.config.sections.fault_tolerance import HEARTBEAT_INTERVAL_MS
 from torchtitan_rl_ft.host.ports import has_port
 from torchtitan_rl_ft.liveness.pulse import BEAT_S
 from torchtitan_rl_ft.preflight.rules.job import CheckedJob
@@ -84,7 +85,9 @@ def timeouts(job: CheckedJob) -> Iterator[str]:
 
     yield from job.positive("comm", "init_timeout_seconds", "train_timeout_seconds")
     heartbeat, quorum = f"{FT}.heartbeat_timeout_ms", f"{FT}.quorum_timeout_s"
-    yield from shorter(f"{FT}.heartbeat_interval_ms", "or live groups look dead", heartbeat)
+    if job.resolved.get(heartbeat) <= HEARTBEAT_INTERVAL_MS:
+        rule = f"must exceed the {HEARTBEAT_INTERVAL_MS} ms between heartbeats"
+        yield job.broken(f"{heartbeat} {rule}, or live groups look dead", heartbeat)
     why = "or groups give up while the lighthouse still waits for another"
     join = list(shorter(f"{FT}.join_timeout_ms", why, quorum))
     yield from join or shorter(heartbeat, why, quorum)

@@ -25,6 +25,7 @@ from torchft.manager import REPLICA_ID_KEY, extract_trailing_digits
 from typing_extensions import override
 
 from torchtitan_rl_ft.config.sections import FaultToleranceSection
+from torchtitan_rl_ft.config.sections.fault_tolerance import HEARTBEAT_INTERVAL_MS
 from torchtitan_rl_ft.liveness import progress
 from torchtitan_rl_ft.liveness.epochs import EPOCH_ENV
 from torchtitan_rl_ft.liveness.leases import Leases
@@ -339,7 +340,7 @@ class ReplicaGroup(TorchFTManager):
             timeout=timeout,
             quorum_timeout=timedelta(seconds=config.quorum_timeout_s * QUORUM_STRETCH),
             connect_timeout=timedelta(seconds=config.connect_timeout_s),
-            heartbeat_interval=timedelta(milliseconds=config.heartbeat_interval_ms),
+            heartbeat_interval=timedelta(milliseconds=HEARTBEAT_INTERVAL_MS),
             quorum_retries=quorum_retries,
             hostname=host,
             checkpoint_transport=self._transport,
@@ -381,7 +382,7 @@ class ReplicaGroup(TorchFTManager):
         member = manager._store.get(REPLICA_ID_KEY).decode()
         connect_timeout = timedelta(seconds=self.config.connect_timeout_s)
         lighthouse = LighthouseClient(os.environ[LIGHTHOUSE_ENV], connect_timeout)
-        return LeaseRenewal(leases, member, lighthouse, self.config.heartbeat_interval_ms / 1000)
+        return LeaseRenewal(leases, member, lighthouse, HEARTBEAT_INTERVAL_MS / 1000)
 
     def _lost_members(self, waited_s: float) -> list[str]:
         """Return the names of the groups in the latest quorum that have died or left.
