@@ -170,7 +170,7 @@ def test_objects_of_every_kind_train_through_a_kill(trained):
         assert row["rewards/environment/mean"] > 10
         assert row["loss"] == pytest.approx(7, rel=0.01)
     logs = (trained.folder.path / "logs/rollout").glob("*.log")
-    assert ["INFO neighbour: the reward is shaped" in log.read_text() for log in logs] == [True] * 2
+    assert ["INFO:neighbour:the reward is shaped" in log.read_text() for log in logs] == [True] * 2
     assert list(first_calls(trained).values()) == [0, 0, 0]
     assert not any(each.alive() for each in trained.forks)
 

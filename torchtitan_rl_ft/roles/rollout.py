@@ -45,6 +45,7 @@ from torchtitan_rl_ft.liveness.loop_beats import beating
 from torchtitan_rl_ft.planning import concurrency
 from torchtitan_rl_ft.planning.job_plan import JobPlan
 from torchtitan_rl_ft.plugins.protocols import DataSource, PluginContext
+from torchtitan_rl_ft.plugins.stacks import logging_stack_on_exit
 from torchtitan_rl_ft.preflight.rules.evaluation import require_context
 from torchtitan_rl_ft.reports.ettr_metrics import EttrMetrics
 from torchtitan_rl_ft.reports.otel import export_events
@@ -111,7 +112,9 @@ def main(resolved: Resolved) -> int:
     )
     export_events(events, resolved.sections.otel, folder.secret(), metrics=folder.metrics)
     try:
-        return clock.run(_interruptible(resolved, folder, events))
+        # The user's source and filter run here, and exit code 0 would say that the run is complete.
+        with logging_stack_on_exit(in_place_of_0=ExitCode.FAILED):
+            return clock.run(_interruptible(resolved, folder, events))
     except DumpInvalid as e:
         raise ConfigError(str(e)) from e
     except (JournalError, RolloutStalled, DumpWriteError, ImageLost, OSError) as e:
