@@ -212,7 +212,7 @@ def without(folder: Path, repeats: int, *, forks: bool) -> tuple[list[float], li
 
 
 def in_process(folder: Path, repeats: int) -> tuple[list[float], list[Figures]]:
-    keys = ("--recovery.inprocess_restart", "--recovery.inprocess_max_restarts", "1000")
+    keys = ("--recovery.inprocess_restart",)
     with running(folder, *keys, script=PROBED_JOB) as job:
         return kills(job, repeats, strike=fail_group)
 

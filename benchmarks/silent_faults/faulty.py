@@ -43,7 +43,7 @@ KEYS = f"""{PATIENT}
     --rollout.max_response_tokens 4 --optimizer.lr 2e-5 --checkpoint.interval 5
     --rl.reward_concurrency 256
     --rl.eval_prompts 4 --rl.eval_interval 7 --recovery.drop_non_finite_batches
-    --recovery.role_restart_window_s 2 --rollout.engine_restart_window_s 2
+    --recovery.role_restart_window_s 2
 """
 # Computation must be most of a step for a slow device to matter.
 WIDE = TinySpec(hidden_size=256, intermediate_size=1024, layers=4)

@@ -66,10 +66,10 @@ def test_external_engines_alone_are_enough_and_what_starts_engines_is_ignored(
     tmp_path: Path,
 ) -> None:
     urls = 'external_urls = ["http://a:1", "http://b:1"]\nmin_engines = 2'
-    made = job(tmp_path, rollout(EXTERNAL_ONLY, urls + "\nengine_max_restarts = 9"))
+    made = job(tmp_path, rollout(EXTERNAL_ONLY, urls + "\nengine_start_timeout_s = 9"))
     report = check(made, MACHINE)
     assert report.problems == []
-    assert any("has no effect" in w and "engine_max_restarts" in w for w in report.warnings)
+    assert any("has no effect" in w and "engine_start_timeout_s" in w for w in report.warnings)
     none = job(tmp_path, EXTERNAL_ONLY)
     assert any("needs at least one engine" in p for p in check(none, MACHINE).problems)
     too_many = job(tmp_path, rollout(EXTERNAL_ONLY, urls.replace("= 2", "= 3")))

@@ -244,7 +244,7 @@ NOT_LEARNING = {
         health_check_timeout health_check_failure_threshold cleanup_timeout session_id data_dir
         queue_run_id retain_ttl keep_serving debug_mode save_debug_rollout_data
         load_debug_rollout_data save_debug_train_data engines engine_args engine_python
-        engine_start_timeout_s engine_max_restarts engine_restart_window_s min_engines
+        engine_start_timeout_s min_engines
         standby_engines refill_start external_urls groups placement router stream_interval_tokens
         request_timeout_s max_concurrent_groups weight_transport pause_mode install_timeout_s
         publish_buffer_mb journal""",

@@ -333,7 +333,7 @@ def test_unreadable_records_end_the_role_with_what_to_do(tmp_path: Path) -> None
 def test_a_role_whose_engines_are_all_beyond_help_ends_with_the_cause(tmp_path: Path) -> None:
     """Both are killed and replacements die at once: an exit code, the log, no endless wait."""
     with run_in(tmp_path) as run:
-        role = run.started(engine_max_restarts=2, recovery={"below_minimum_timeout_s": 0.2})
+        role = run.started(max_restarts=1, recovery={"below_minimum_timeout_s": 0.2})
         weights = sorted(p for p in (tmp_path / "weights").rglob("*") if p.is_file())
         broken = "#!/bin/sh\necho no device is left\nexit 5\n"
         (tmp_path / "fake-python").write_text(broken)

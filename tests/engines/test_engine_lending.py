@@ -68,9 +68,7 @@ async def test_requests_of_a_lent_engine_go_on_with_every_token(
 
 async def test_a_returned_place_serves_the_current_version(tmp_path: Path, model: Path) -> None:
     """At once, whatever `refill_start`, and without a start of its budget: its end was wanted."""
-    async with open_pool(
-        tmp_path, model, engine_max_restarts=1, refill_start="before_update"
-    ) as pool:
+    async with open_pool(tmp_path, model, max_restarts=0, refill_start="before_update") as pool:
         await pool.publish(0)
         lending, spawned = pool.service.lending, len(pool.seen("spawn", subject="engine-1"))
         for n in (1, 2, 3):

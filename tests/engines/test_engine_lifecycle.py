@@ -115,7 +115,7 @@ async def test_a_bad_slot_is_quarantined_when_a_standby_is_there(
 ) -> None:
     bad = [{}, {"die_at_start": True}]
     async with open_pool(
-        tmp_path, model, faults={1: bad}, standby_engines=1, engine_max_restarts=3, min_engines=2
+        tmp_path, model, faults={1: bad}, standby_engines=1, max_restarts=2, min_engines=2
     ) as pool:
         watch = asyncio.create_task(pool.service.run_until_failed())
         await pool.publish(0)
@@ -136,7 +136,7 @@ async def test_a_bad_slot_is_quarantined_when_a_standby_is_there(
 async def test_a_slot_that_never_came_up_gives_its_place_away(tmp_path: Path, model: Path) -> None:
     dead = [{"die_at_start": True}]
     async with open_pool(
-        tmp_path, model, faults={0: dead}, standby_engines=1, engine_max_restarts=2
+        tmp_path, model, faults={0: dead}, standby_engines=1, max_restarts=1
     ) as pool:
         await pool.until(lambda: pool.service.status()["engines"][0]["given_up"])
         await pool.publish(0)
@@ -218,7 +218,7 @@ async def test_replacements_that_always_fail_leave_the_survivors_working(
         tmp_path,
         model,
         faults={0: bad, 1: bad},
-        engine_max_restarts=3,
+        max_restarts=2,
         min_engines=1,
         parking=ParkingTimes(60, 0.2),
     ) as pool:
@@ -415,8 +415,8 @@ async def test_thirty_kills_leave_nothing_behind(tmp_path: Path, model: Path) ->
         model,
         engines=1,
         faults={0: start},
-        engine_restart_window_s=0.2,
-        engine_max_restarts=30,
+        restart_window_s=0.2,
+        max_restarts=29,
     ) as pool:
         await pool.publish(0)
         await pool.generate("warm")

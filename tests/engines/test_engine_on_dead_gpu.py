@@ -40,7 +40,7 @@ async def test_a_slot_is_parked_until_its_stuck_engine_is_gone(tmp_path, model):
     [("CUDA error: uncorrectable ECC error encountered", False), ("unknown architecture", True)],
 )
 async def test_only_a_failed_gpu_is_worth_another_host(tmp_path, model, error, permanent):
-    keys = {"engines": 1, "engine_max_restarts": 1}
+    keys = {"engines": 1, "max_restarts": 0}
     async with open_pool(tmp_path, model, faults={0: [{"die_at_start": error}]}, **keys) as pool:
         with pytest.raises(PoolFailed, match="it ran on GPU 0") as end:
             await pool.service.run_until_failed()

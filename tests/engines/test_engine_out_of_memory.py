@@ -195,7 +195,7 @@ def test_a_record_of_one_field_is_used_and_then_tried(tmp_path):
 
 
 async def test_slow_crashes_end_the_pool_only_if_no_new_step_lies_between_them(tmp_path):
-    keys = {"engines": 1, "engine_max_restarts": 1, "engine_restart_window_s": 1e-3}
+    keys = {"engines": 1, "max_restarts": 0, "restart_window_s": 1e-3}
     model, parking = tiny_model(tmp_path / "model"), ParkingTimes(0.01, 600)
     async with open_pool(tmp_path, model, parking=parking, **keys) as pool:
         (slot,) = pool.service.pool.slots

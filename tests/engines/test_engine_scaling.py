@@ -39,7 +39,7 @@ async def until_serving(pool, *slots):
 
 
 async def test_the_only_slot_is_retried_with_growing_pauses_until_it_recovers(tmp_path, model):
-    settings = {"engines": 1, "engine_max_restarts": 1, "parking": ParkingTimes(0.05, 60)}
+    settings = {"engines": 1, "max_restarts": 0, "parking": ParkingTimes(0.05, 60)}
     async with open_pool(tmp_path, model, faults={0: [{}, DIES, DIES, {}]}, **settings) as pool:
         watch = asyncio.create_task(pool.service.run_until_failed())
         await pool.publish(0)
@@ -53,7 +53,7 @@ async def test_the_only_slot_is_retried_with_growing_pauses_until_it_recovers(tm
 
 
 async def test_overlapping_retries_do_not_extend_the_timeout(tmp_path, model):
-    settings = {"engine_max_restarts": 1, "parking": ParkingTimes(0.001, 0.3)}
+    settings = {"max_restarts": 0, "parking": ParkingTimes(0.001, 0.3)}
     async with open_pool(
         tmp_path, model, faults=dict.fromkeys((0, 1), [{}, DIES]), **settings
     ) as pool:
@@ -65,7 +65,7 @@ async def test_overlapping_retries_do_not_extend_the_timeout(tmp_path, model):
 
 
 async def test_a_quarantined_slot_recovers_as_the_standby(tmp_path, model):
-    settings = {"engines": 1, "standby_engines": 1, "engine_max_restarts": 1}
+    settings = {"engines": 1, "standby_engines": 1, "max_restarts": 0}
     async with open_pool(
         tmp_path, model, faults={0: [DIES, {}], 1: [DIES, {}]}, **settings
     ) as pool:
@@ -82,14 +82,14 @@ async def test_a_quarantined_slot_recovers_as_the_standby(tmp_path, model):
 
 
 async def test_a_failed_retry_spares_the_rest_of_its_unit(tmp_path, model):
-    settings = {"groups": HALVES, "engine_max_restarts": 1, "parking": ParkingTimes(0.01, 60)}
+    settings = {"groups": HALVES, "max_restarts": 0, "parking": ParkingTimes(0.01, 60)}
     async with open_pool(tmp_path, model, faults={1: [DIES, DIES, DIES, {}]}, **settings) as pool:
         await pool.until(lambda: pool.states() == ["stale", "stale"])
         assert pool.commands.starts == {0: 2, 1: 4}
 
 
 async def test_parked_slots_leave_first_and_the_others_keep_their_numbers(tmp_path, model):
-    async with open_pool(tmp_path, model, engines=3, engine_max_restarts=1) as pool:
+    async with open_pool(tmp_path, model, engines=3, max_restarts=0) as pool:
         await pool.publish(0)
         kill(pool, 0)
         await pool.until(lambda: pool.seen("park"))

@@ -161,7 +161,7 @@ async def test_a_unit_leaves_a_draining_node_uncharged(tmp_path, model):
             launcher=ray.launcher(),
             faults={0: SLOW, 1: SLOW},
             stream_interval_tokens=1,
-            engine_max_restarts=1,
+            max_restarts=0,
             parking=NO_BACKOFF_ENDS,
         ) as pool,
     ):

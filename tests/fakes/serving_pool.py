@@ -8,7 +8,7 @@ import sys
 import time
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -241,6 +241,8 @@ async def open_pool(
     seeded: bool = True,
     weights: dict[str, Any] | None = None,
     parking: ParkingTimes | None = None,
+    max_restarts: int = 2,
+    restart_window_s: float = 600.0,
     launcher: ProcessLauncher | None = None,
     plan: ClusterPlan | None = None,
     **rollout: Any,
@@ -274,7 +276,9 @@ async def open_pool(
             commands,
             http,
             servers=servers,
-            parking=parking,
+            parking=replace(
+                parking or ParkingTimes.of(), max_restarts=max_restarts, window_s=restart_window_s
+            ),
             launcher=launcher,
         )
         pool = Pool(service, events, folder, model, http, commands)

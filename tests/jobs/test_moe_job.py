@@ -64,7 +64,7 @@ def test_logprobs_stay_the_same_when_an_answer_continues_alone(tmp_path, monkeyp
     model = make_moe(tmp_path / "initial", like_the_hub=False, moe_intermediate_size=16)  # padded
     prompt = [3 + i * i % 13 for i in range(40)]
     monkeypatch.setattr(serving_role, "tiny_model", lambda _: model)
-    with serving_role.serving_role(tmp_path, engines=1, engine_max_restarts=0) as role:
+    with serving_role.serving_role(tmp_path, engines=1, max_restarts=0) as role:
 
         def greedy(name, given, n):
             sampling = {"max_new_tokens": 20 - len(given), "ignore_eos": True, "top_k": 1}

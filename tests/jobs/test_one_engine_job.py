@@ -140,7 +140,7 @@ def test_a_scaled_pool_outlives_a_frozen_role_but_not_its_job(job: Job, tmp_path
 
 def test_no_engine_comes_up_any_more(job: Job, tmp_path: Path) -> None:
     """The cause, a code other than 0, soon; journal and checkpoint as they were."""
-    steps = ("--training.steps", "100000", "--rollout.engine_max_restarts", "2")
+    steps = ("--training.steps", "100000", "--recovery.role_max_restarts", "1")
     start(job, tmp_path, *steps, "--recovery.below_minimum_timeout_s", "1")
     job.wait_event(Kind.CHECKPOINT)
     (tmp_path / "fake-python").write_text("#!/bin/sh\necho no device is left\nexit 5\n")

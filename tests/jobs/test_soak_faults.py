@@ -35,7 +35,6 @@ ENDLESS = (
     *("--training.steps", "100000"),
     *("--checkpoint.interval", "10"),
     *("--recovery.role_max_restarts", "1000"),
-    *("--rollout.engine_max_restarts", "1000"),
 )
 
 

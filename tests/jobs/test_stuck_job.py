@@ -71,7 +71,7 @@ def test_an_engine_that_always_runs_out_ends_the_job_without_dropping_a_prompt(j
         "--forward-hooks",
         json.dumps([hook | {"config": config}]),
     ]
-    keys = "--training.steps", "900", "--rollout.engine_max_restarts", "1"
+    keys = "--training.steps", "900", "--recovery.role_max_restarts", "1"
     job.start(*KEYS, *LONE, *keys, "--rollout.engine_args", json.dumps(words))
     job.wait_step(2)
     (tmp_path / "full").touch()
@@ -84,7 +84,7 @@ def test_an_engine_that_always_runs_out_ends_the_job_without_dropping_a_prompt(j
 def test_each_fault_that_returns_ends_a_group_of_two_ranks_with_the_cause(job):
     keys = *KEYS, *LONE, "--fault_tolerance.ranks_per_group", "2"
     keys += "--recovery.role_max_restarts", "1", "--recovery.role_restart_window_s", "0.01"
-    in_process = "--recovery.inprocess_restart", "--recovery.inprocess_max_restarts", "1"
+    in_process = ("--recovery.inprocess_restart",)
     seconds = '["forward_backward=6", "first_forward_backward=6"]'
     limits = "--recovery.enable_ft_package", "--recovery.phase_timeouts", seconds
     for step, fault, more, cause in (

@@ -108,7 +108,7 @@ def test_an_engine_equals_transformers_whatever_its_batch_and_earlier_weights(
 ):
     model = make(tmp_path / "initial", variant)
     first, trained = (version_of(model, tmp_path / f"noise-{x}", x) for x in (0.0, 0.05))
-    options = {"engine_max_restarts": 0, "engine_args": ["--chunked-prefill-size=48"]}
+    options = {"max_restarts": 0, "engine_args": ["--chunked-prefill-size=48"]}
     if colocated := variant in COLOCATED and make is released:
         options["placement"] = "colocated"
     with serving_role.serving_role(tmp_path, model=model, engines=1, **options) as role:
@@ -146,7 +146,7 @@ def test_a_scheduler_that_is_spawned_as_on_a_gpu_refolds_gemmas_router(tmp_path)
     engine = serving_role.FAKES / "spawning_engine.py"
     program.write_text(f'#!/bin/sh\nexec {sys.executable} {engine} "$@"\n')
     program.chmod(0o755)
-    options = {"engines": 1, "engine_max_restarts": 0, "engine_python": str(program)}
+    options = {"engines": 1, "max_restarts": 0, "engine_python": str(program)}
     with serving_role.serving_role(tmp_path, model=model, **options) as role:
         role.until(lambda: "starting" not in role.states(), 200)
         for step, noise in enumerate((0.0, 0.05)):

@@ -85,7 +85,7 @@ async def test_a_prompt_that_exhausts_the_memory_at_every_setting(
 async def test_the_pool_fails_if_every_prompt_exhausts_the_memory(
     tmp_path: Path, model: Path
 ) -> None:
-    faults, keys = {0: [{"too_large": [7]}]}, {"engines": 1, "engine_max_restarts": 1}
+    faults, keys = {0: [{"too_large": [7]}]}, {"engines": 1, "max_restarts": 0}
     parking = ParkingTimes(0.01, 600)
     async with open_pool(tmp_path, model, faults=faults, parking=parking, **keys) as pool:
         await pool.publish(0)

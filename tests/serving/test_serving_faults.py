@@ -203,7 +203,7 @@ async def test_engines_that_never_start_end_the_pool_with_the_reason(
 ) -> None:
     dead = [{"die_at_start": True}]
     async with open_pool(
-        tmp_path, model, faults={0: dead, 1: dead}, engine_max_restarts=2, min_engines=1
+        tmp_path, model, faults={0: dead, 1: dead}, max_restarts=1, min_engines=1
     ) as pool:
         with pytest.raises(PoolFailed) as failure:
             async with asyncio.timeout(15):
@@ -225,8 +225,8 @@ async def test_engines_that_never_prove_a_version_end_the_pool_at_once(
         model,
         faults={0: [{"lie_sync": True}]},
         engines=1,
-        engine_max_restarts=2,
-        engine_restart_window_s=window_s,
+        max_restarts=1,
+        restart_window_s=window_s,
         parking=ParkingTimes(3600, 3600),
     ) as pool:
         publishing = asyncio.create_task(pool.publish(0, scale=1.1))
@@ -239,7 +239,7 @@ async def test_engines_that_never_prove_a_version_end_the_pool_at_once(
 
 async def test_a_slot_that_is_given_up_leaves_the_rest_working(tmp_path: Path, model: Path) -> None:
     dead = [{"die_at_start": True}]
-    async with open_pool(tmp_path, model, faults={1: dead}, engine_max_restarts=2) as pool:
+    async with open_pool(tmp_path, model, faults={1: dead}, max_restarts=1) as pool:
         watch = asyncio.create_task(pool.service.run_until_failed())
         await pool.until(lambda: pool.service.status()["engines"][1]["given_up"])
         assert (await pool.publish(0))[1] == [0]
@@ -266,7 +266,7 @@ def start_first_at(pool: Pool, port: int) -> None:
 async def test_a_port_that_was_taken_meanwhile_is_left_for_another_one(
     tmp_path: Path, model: Path
 ) -> None:
-    async with open_pool(tmp_path, model, engines=1, engine_max_restarts=2) as pool:
+    async with open_pool(tmp_path, model, engines=1, max_restarts=1) as pool:
         with socket.create_server(("127.0.0.1", 0)) as taken:
             port = taken.getsockname()[1]
             start_first_at(pool, port)
@@ -285,7 +285,7 @@ async def test_another_jobs_engine_at_the_port_is_not_taken_for_ours(
         await other.publish(0, scale=1.1)
         url = other.service.status()["engines"][0]["url"]
         before = len(await other.calls(0))
-        async with open_pool(tmp_path, model, engines=1, engine_max_restarts=2) as pool:
+        async with open_pool(tmp_path, model, engines=1, max_restarts=1) as pool:
             start_first_at(pool, int(url.rpartition(":")[2]))
             assert await pool.publish(0) == (1, [0])
             assert {s.engine for s in await pool.generate()} == {"engine-0"}
@@ -301,7 +301,7 @@ async def test_an_engine_that_does_not_come_up_in_time_is_replaced(
     tmp_path: Path, model: Path
 ) -> None:
     async with open_pool(
-        tmp_path, model, engines=1, engine_start_timeout_s=0.05, engine_max_restarts=2
+        tmp_path, model, engines=1, engine_start_timeout_s=0.05, max_restarts=1
     ) as pool:
         with pytest.raises(PoolFailed, match=r"within 0\.05 s \(engine_start_timeout_s\)") as end:
             async with asyncio.timeout(10):

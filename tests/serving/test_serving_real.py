@@ -519,9 +519,7 @@ def test_a_model_without_tokenizer_is_refused_at_once(tmp_path: Path) -> None:
 
 
 def test_an_engine_that_refuses_its_arguments_ends_the_role_with_its_words(tmp_path: Path) -> None:
-    role = start_serving(
-        tmp_path, engines=1, engine_args=["--no-such-argument"], engine_max_restarts=3
-    )
+    role = start_serving(tmp_path, engines=1, engine_args=["--no-such-argument"], max_restarts=2)
     assert role.process.wait(60) == ExitCode.CONFIG  # a restart would meet it again
     role.client.close()
     text = role.log()

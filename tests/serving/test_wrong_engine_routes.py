@@ -34,7 +34,7 @@ async def serving(folder, **rollout):
 
 
 async def test_a_slot_that_stays_wrong_is_parked_however_long_a_step_takes(tmp_path):
-    budget = {"engine_max_restarts": 2, "engine_restart_window_s": 1e-3}
+    budget = {"max_restarts": 1, "restart_window_s": 1e-3}
     async with serving(tmp_path, **budget) as (pool, client):
         request = GenerateRequest("r", [3, 4], 1, {"max_new_tokens": 2}, [1], 10.0)
         (first,) = await client.generate(request)
@@ -55,7 +55,7 @@ async def test_a_slot_that_stays_wrong_is_parked_however_long_a_step_takes(tmp_p
 
 async def test_convictions_outlast_a_restart_of_serving(tmp_path):
     for convictions in (1, 2):
-        async with serving(tmp_path, engine_max_restarts=2) as (pool, client):
+        async with serving(tmp_path, max_restarts=1) as (pool, client):
             slot = pool.service.pool.slots[0]
             await pool.until(lambda slot=slot: slot.up)
             await client.retire_wrong([slot.engine.source])

@@ -143,6 +143,7 @@ def start_serving(
     model: Path | None = None,
     weights: dict[str, Any] | None = None,
     recovery: dict[str, Any] | None = None,
+    max_restarts: int = 2,
     **rollout: Any,
 ) -> ServingRole:
     """A role that is ready; its engines come up meanwhile."""
@@ -153,7 +154,7 @@ def start_serving(
         "model": str(model),
         "rollout": {"engines": 2, **rollout},
         "weights": weights or {},
-        "recovery": recovery or {},
+        "recovery": {"role_max_restarts": max_restarts, **(recovery or {})},
     }
     with open(run / "role.log", "ab") as log:
         process = subprocess.Popen(
@@ -206,7 +207,7 @@ def serving_role(run: Path, **rollout: Any) -> Iterator[ServingRole]:
 def real_serving(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ServingRole]:
     """Two real engines that serve a version."""
     # Several tests kill its engines, and one keeps a starting engine stopped.
-    limits = {"engine_max_restarts": 20, "engine_start_timeout_s": 300.0}
+    limits = {"max_restarts": 19, "engine_start_timeout_s": 300.0}
     with serving_role(tmp_path_factory.mktemp("serving"), **limits) as role:
         role.until(lambda: "starting" not in role.states())
         role.publish(0)

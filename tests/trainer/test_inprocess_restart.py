@@ -18,7 +18,7 @@ def together(run, n=5):
 def test_a_failed_step_restarts_in_process_until_that_is_used_up(tmp_path):
     keys = {
         "recovery__inprocess_restart": True,
-        "recovery__inprocess_max_restarts": RESTARTS,
+        "recovery__role_max_restarts": RESTARTS,
         "fault_tolerance__process_group_timeout_ms": 5000,
     }
     with TrainerRun(tmp_path / "run", steps=4000, groups=2, **keys) as run:

@@ -220,6 +220,13 @@ def test_merged_keys_and_respelled_values(killed, monkeypatch):
     assert next_job().get("rl.seed") == 12
 
 
+@of(SIXTH)
+def test_a_key_that_had_no_effect_gets_its_default(killed):
+    edit(killed.run, {"checkpoint.load_step": (3, "command line")})
+    job = Resolved.read(killed.run)
+    assert job.get("checkpoint.load_step") == -1 and not job.given("checkpoint.load_step")
+
+
 def test_every_stored_key_exists_or_is_listed_as_deleted(killed):
     keys = {key.path for key in load_schema().all_keys()}
     assert stored(killed.run)["origins"].keys() <= keys | DELETED.keys()

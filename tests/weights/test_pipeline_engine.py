@@ -20,7 +20,7 @@ def test_the_checksums_of_a_pipeline_parallel_engine_cover_every_stage(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("SGLANG_CPU_OMP_THREADS_BIND", "0|0")  # else a rank needs a NUMA node
-    engine = {"engines": 1, "engine_args": ["--pp-size=2"], "engine_max_restarts": 1}
+    engine = {"engines": 1, "engine_args": ["--pp-size=2"], "max_restarts": 0}
     python = tmp_path / "python"
     python.write_text(f'#!/bin/sh\nexec {sys.executable} {FAKES / "cpu_pipeline.py"} "$@"\n')
     python.chmod(0o755)

@@ -31,7 +31,7 @@ class Serving:
         self._folder = folder
         self._settings = {
             "engine_python": fake_engine_program(folder),
-            "engine_max_restarts": 100,
+            "max_restarts": 99,
             "engine_start_timeout_s": 20.0,
             "install_timeout_s": 5.0,
             "cleanup_timeout": 5.0,

@@ -30,7 +30,7 @@ from torchtitan_rl_ft.weights.manifest import Manifest
 
 pytestmark = [pytest.mark.extended, pytest.mark.alone]
 
-MANY_STARTS = {"engine_max_restarts": 30}
+MANY_STARTS = {"max_restarts": 29}
 NORM = "model.norm.weight"
 
 

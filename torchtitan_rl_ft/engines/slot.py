@@ -47,11 +47,7 @@ class Slot(SupervisedProcess):
             shared.process_launcher,
             lambda: shared.folder,
             shared.events,
-            lambda: shared.parking.limits(
-                shared.rollout.engine_max_restarts,
-                shared.rollout.engine_restart_window_s,
-                "rollout.engine_max_restarts",
-            ),
+            lambda: shared.parking.engine_limits(),
             Needs(name, nodes, plan.ranks // nodes),
         )
         self.plan, self.index, self.role = plan, plan.slot, plan.role
@@ -337,7 +333,7 @@ class Slot(SupervisedProcess):
         if retry.parked or starts < self.policy.limits.max_restarts:
             return retry
         # Slow starts never fill the budget of a window.
-        why = f"was started {starts} times without serving (rollout.engine_max_restarts)"
+        why = f"was started {starts} times without serving (recovery.role_max_restarts)"
         return self.policy.park(f"{why}; last: {self.last_failure}")
 
     def _give_up_if_wrong(self) -> Retry | None:
@@ -345,7 +341,7 @@ class Slot(SupervisedProcess):
         always_wrong, self._always_wrong = self._always_wrong, False
         why = (
             f"computed wrong log-probs {self.policy.convictions} time(s) "
-            "(rollout.engine_max_restarts); "
+            "(recovery.role_max_restarts); "
             "check its device, and retry it with `torchtitan scale`"
         )
         return self.policy.give_up(why) if always_wrong else None

@@ -118,7 +118,7 @@ node three on one day in 1e8."""
 
 MAX_CONVICTIONS = 2
 """Of a trainer group within a day. The first replacement rules out the process, which leaves the
-hardware. Engines have `rollout.engine_max_restarts`."""
+hardware. Engines have `recovery.role_max_restarts`."""
 
 NODE_MEMORY_S = 7 * DAY_S
 """How long a node is avoided, except for wrong results. Chosen; it is used if no other has room."""

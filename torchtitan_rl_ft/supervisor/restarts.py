@@ -59,8 +59,8 @@ class RestartLimits:
 
 @dataclass(frozen=True)
 class StartLimits(RestartLimits):
-    """Limits for a process whose first start is charged to the budget too, as
-    `rollout.engine_max_restarts` defines it. The first restart is still immediate."""
+    """Limits for a process whose first start is charged to the budget too. The first restart
+    is still immediate."""
 
     config_key: str = ""
 
@@ -78,16 +78,26 @@ class ParkingTimes:
 
     parked_retry_s: float
     below_minimum_timeout_s: float
+    max_restarts: int = RecoverySection().role_max_restarts
+    window_s: float = RecoverySection().role_restart_window_s
 
     @classmethod
     def of(cls, recovery: RecoverySection | None = None) -> ParkingTimes:
         recovery = recovery or RecoverySection()
-        return cls(recovery.parked_retry_s, recovery.below_minimum_timeout_s)
+        return cls(
+            recovery.parked_retry_s,
+            recovery.below_minimum_timeout_s,
+            recovery.role_max_restarts,
+            recovery.role_restart_window_s,
+        )
+
+    def engine_limits(self) -> StartLimits:
+        return self.limits(self.max_restarts + 1, self.window_s, "recovery.role_max_restarts")
 
     def limits(self, max_starts: int, window_s: float, config_key: str = "") -> StartLimits:
         """The limits of an engine or sidecar."""
         return StartLimits(
-            max(1, max_starts),
+            max_starts,
             window_s,
             backoff_s=START_BACKOFF_S,
             parked_retry_s=self.parked_retry_s,

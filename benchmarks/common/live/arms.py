@@ -113,7 +113,6 @@ class Arm:
             *("--rl.eval_prompts", "0"),
             *("--export.final", "false"),
             *("--recovery.role_max_restarts", "1000"),
-            *("--rollout.engine_max_restarts", "1000"),
             *("--rollout.retain_ttl", "0"),
             *LOADS[self.load].keys,
         ]

@@ -69,6 +69,11 @@ DELETED = {
     "fault_tolerance.quorum_tick_ms": (
         "remove it. To wait longer for late groups, raise fault_tolerance.join_timeout_ms"
     ),
+    "rollout.engine_max_restarts": (
+        "write recovery.role_max_restarts, which does not count an engine's first start"
+    ),
+    "rollout.engine_restart_window_s": "write recovery.role_restart_window_s",
+    "recovery.inprocess_max_restarts": "write recovery.role_max_restarts",
     "recovery.autoresume": "write recovery.adlr_autoresume",
     "recovery.autoresume_interval": "write recovery.adlr_autoresume_interval",
 }

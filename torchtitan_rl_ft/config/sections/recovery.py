@@ -62,12 +62,13 @@ class RecoverySection:
     generate such batches again from the same prompts. False: refuse to resume."""
 
     role_max_restarts: NonNegativeInt = 3
-    """Restarts of one role allowed within role_restart_window_s, and also while the run reaches
-    no new step. After that the role is parked: the job continues without it and retries it later.
-    0: the first failure of a replica group or a required role ends the job."""
+    """Restarts of one role or engine allowed within role_restart_window_s, and also while the run
+    reaches no new step. After that it is parked: the job continues without it and retries it later.
+    A rank also gets this many in-process restarts. 0: the first failure of a replica group or a
+    required role ends the job."""
 
     role_restart_window_s: PositiveFloat = 600.0
-    """Seconds over which role_max_restarts and inprocess_max_restarts are counted."""
+    """Seconds over which role_max_restarts is counted."""
 
     parked_retry_s: PositiveFloat = 30.0
     """Seconds before a parked role or engine is retried. The delay doubles, up to eight times
@@ -199,10 +200,6 @@ class RecoverySection:
     inprocess_restart: bool = False
     """After a failed step or the death of another rank, restart the trainer inside its running
     process, which is faster than starting a new one."""
-
-    inprocess_max_restarts: NonNegativeInt = 3
-    """In-process restarts of a rank allowed within role_restart_window_s, and also within one step.
-    After that its process exits and is restarted."""
 
     # Numeric guards ---------------------------------------------------------------------
     logprob_tolerance: NonNegativeFloat = 0.0

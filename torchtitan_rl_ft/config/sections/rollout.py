@@ -188,14 +188,6 @@ class RolloutSection:
     ] = 300.0
     """Seconds that an engine may take to start."""
 
-    engine_max_restarts: Annotated[NonNegativeInt, _OWN_ENGINES_ONLY] = 3
-    """Starts of one engine, including the first, allowed within engine_restart_window_s, and also
-    while the run reaches no new step. After that the engine is parked: the job continues without it
-    and retries it later (recovery.parked_retry_s)."""
-
-    engine_restart_window_s: Annotated[PositiveFloat, _OWN_ENGINES_ONLY] = 600.0
-    """Seconds over which engine_max_restarts is counted."""
-
     min_engines: int = 1
     """Minimum number of engines that serve the policy, external ones included. See
     recovery.below_minimum_timeout_s."""

@@ -73,7 +73,7 @@ def fault_of(error: BaseException) -> RoleFault:
 
 def run_with_restarts(train: Callable[[], None], run: RunFolder, config: RecoverySection) -> None:
     """Raises an error that an in-process restart cannot fix, or that exceeds the restart limit."""
-    limits = RestartLimits(config.inprocess_max_restarts, config.role_restart_window_s)
+    limits = RestartLimits(config.role_max_restarts, config.role_restart_window_s)
     policy = RestartPolicy(limits, lambda: _step(run))
     for restart in itertools.count(1):
         try:
