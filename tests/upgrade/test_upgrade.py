@@ -1,5 +1,6 @@
 """The upgrade of a run folder: who applies it, what it keeps, and what a kill leaves."""
 
+import dataclasses
 import itertools
 import json
 import os
@@ -11,6 +12,7 @@ from unittest.mock import patch
 import pytest
 
 from torchtitan_rl_ft import cli
+from torchtitan_rl_ft.config.derived.plugin_spec import BUILT_IN_REWARDS
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.origins import Source
 from torchtitan_rl_ft.config.resolve import Resolved, resolve
@@ -258,6 +260,20 @@ def test_a_series_continues_under_the_new_name_of_its_reward(killed):
     edit(killed.run, {"rl.reward": (old, "job.toml:3")})
     upgrade(RunFolder(killed.run))
     assert next_job().get("rl.reward") == "math"
+    assert series_of(Resolved.read(killed.run), prompts) == 1
+
+
+@of(SIXTH)
+def test_a_series_continues_if_a_default_changes_and_a_reward_moves(killed, monkeypatch):
+    prompts, key = [Prompt("1+1", "2")], "data.max_image_pixels"
+    edit(killed.run, {"rl.reward": ("math", "job.toml:3"), key: (2**20, "default")})
+    assert series_of(Resolved.read(killed.run), prompts) == 1
+    changed = dataclasses.replace(load_schema().find(key), default=4096)
+    monkeypatch.setitem(load_schema().sections["data"].keys, changed.name, changed)
+    monkeypatch.setitem(BUILT_IN_REWARDS, "math", "torchtitan_rl_ft.task.math:math")
+    monkeypatch.setitem(tables.MOVED, "torchtitan_rl_ft.rewards", "torchtitan_rl_ft.task")
+    upgrade(RunFolder(killed.run))
+    assert next_job().get(key) == 2**20
     assert series_of(Resolved.read(killed.run), prompts) == 1
 
 

@@ -53,7 +53,7 @@ def upgraded(data: dict[str, Any], path: Path) -> dict[str, Any]:
     except (TypeError, AttributeError):
         raise ValueError("it is not a job's configuration") from None
     job = Resolved.of_stored(values, origins)
-    known = stored.keys() | _later_keys().keys() | tables.ADDED.keys() | tables.MERGED.keys()
+    known = stored.keys() | later_keys().keys() | tables.ADDED.keys() | tables.MERGED.keys()
     changes = _never_set(job, known)
     changes |= {key: (v, KEPT) for key, v in explicit_keys(job, stored, path.parent).items()}
     for key, (value, origin) in changes.items():
@@ -68,19 +68,20 @@ def upgraded(data: dict[str, Any], path: Path) -> dict[str, Any]:
 
 
 @cache
-def _later_keys() -> dict[str, Any]:
+def later_keys() -> dict[str, Any]:
+    """The keys that came after 0.1.0, with the defaults that they had in 0.5.0."""
     return json.loads(Path(__file__).with_name("later_keys.json").read_text())
 
 
 class _Stored(dict[str, Any]):
     def __missing__(self, key: str) -> Any:
-        return _later_keys()[key]
+        return later_keys()[key]
 
 
 def _with_todays_keys(stored: dict[str, Any], origins: dict[str, Origin]) -> Values:
     """Also updates `origins`. Nothing is known about the history of another package's keys."""
     had = _Stored(stored)
-    found = _later_keys() | {k: value(had) for k, value in tables.ADDED.items() if k not in had}
+    found = later_keys() | {k: value(had) for k, value in tables.ADDED.items() if k not in had}
     found |= stored
     if allowed_stall.KEY not in stored:
         is_recipe = names_recipe(had["job.config_file"])

@@ -18,7 +18,8 @@ from torchtitan_rl_ft.plugins import loading
 from torchtitan_rl_ft.plugins.protocols import Prompt
 from torchtitan_rl_ft.plugins.typed_json import plain
 from torchtitan_rl_ft.rollout.evaluation import series
-from torchtitan_rl_ft.upgrade.names import translated
+from torchtitan_rl_ft.upgrade.configuration import later_keys
+from torchtitan_rl_ft.upgrade.names import before_moves, translated
 
 
 def leave_note(job: Resolved) -> None:
@@ -32,7 +33,7 @@ def leave_note(job: Resolved) -> None:
     note: dict[str, Any] = {"rewards": reward_specs(rl["reward"])}
     if not exists:  # 0.1.0 kept no list, and its evaluations belong to series 0
         note["unlisted"] = {
-            "settings": _digest(series.settings_of(job)),
+            "settings": _digest(series.settings_of(job, {})),
             "filter": rl["filter"],
             "code": series.read_object(run.plugin_history).get("fingerprint"),
         }
@@ -47,10 +48,10 @@ def continued_series(
     if "unlisted" in note and digests[0] == series.UNKNOWN and _is_unchanged(note, job, prompts):
         return 0
     names = {translated(spec): spec for spec in note["rewards"]}
-    specs = [names.get(spec, spec) for spec in series.plugins_of(job)]
+    specs = [before_moves(names.get(spec, spec)) for spec in series.plugins_of(job)]
     rows = series.rows_of(prompts)
-    up_to_0_3 = _digest([rows, series.scoring_of(job, specs)])
-    found = (series.digest_of(job, prompts, specs), up_to_0_3)
+    up_to_0_3 = _digest([rows, series.scoring_of(job, specs, later_keys())])
+    found = (series.digest_of(job, prompts, specs, later_keys()), up_to_0_3)
     return next((digests.index(digest) for digest in found if digest in digests), None)
 
 
@@ -59,10 +60,10 @@ def _is_unchanged(note: dict[str, Any], job: Resolved, prompts: Sequence[Prompt]
     is_users = not all(loading.is_built_in(PluginSpec.parse(spec)) for spec in rewards)
     if is_users and old["code"] not in (None, loading.fingerprint([*rewards, old["filter"]])):
         return False
-    scoring = series.scoring_of(job, list(map(translated, rewards)))
-    if old["settings"] != _digest(series.settings_of(job)):
+    scoring = series.scoring_of(job, list(map(translated, rewards)), {})
+    if old["settings"] != _digest(series.settings_of(job, {})):
         return False
-    if scoring != series.scoring_of(job, series.plugins_of(job)):
+    if scoring != series.scoring_of(job, series.plugins_of(job), {}):
         return False
     answers = series.read_object(job.run_folder.latest_evaluation).get("answers", ())
     stored = [(each["prompt"], each["answer"]) for each in answers]

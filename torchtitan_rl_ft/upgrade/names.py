@@ -15,3 +15,12 @@ def translated(spec: str) -> str:
     old = max(moved, key=len)
     name = MOVED[old] + name.removeprefix(old)
     return name if name in BUILT_IN_REWARDS else name + mark + options
+
+
+def before_moves(spec: str) -> str:
+    """The plug-in under the former name of its module, which stored digests hold."""
+    name = BUILT_IN_REWARDS.get(spec, spec)
+    for old, new in MOVED.items():
+        if ":" not in old and name.startswith((f"{new}.", f"{new}:")):
+            return old + name.removeprefix(new)
+    return spec

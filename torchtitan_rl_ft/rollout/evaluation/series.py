@@ -9,7 +9,7 @@ from __future__ import annotations
 import hashlib
 import json
 import logging
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -59,7 +59,7 @@ marked `SHAPES_SCORES` counts once it leaves its default."""
 
 def series_of(resolved: Resolved, prompts: Sequence[Prompt]) -> int:
     """The number of this job's series, which is added if it is new. Raises OSError."""
-    run, digest = resolved.run_folder, digest_of(resolved, prompts, plugins_of(resolved))
+    run, digest = resolved.run_folder, digest_of(resolved, prompts, plugins_of(resolved), {})
     listed = read_object(run.path / FILE)
     if "digests" not in listed:
         stored = [run.latest_evaluation, *glob(run.evaluation(0).parent, "*.json")]
@@ -77,8 +77,10 @@ def series_of(resolved: Resolved, prompts: Sequence[Prompt]) -> int:
     return digests.index(digest)
 
 
-def digest_of(resolved: Resolved, prompts: Sequence[Prompt], plugins: list[str]) -> str:
-    rows, scoring = rows_of(prompts), scoring_of(resolved, plugins)
+def digest_of(
+    resolved: Resolved, prompts: Sequence[Prompt], plugins: list[str], defaults: Mapping[str, Any]
+) -> str:
+    rows, scoring = rows_of(prompts), scoring_of(resolved, plugins, defaults)
     try:
         text = json.dumps([plain(rows), scoring], default=str)
     except UnsupportedValue:
@@ -105,8 +107,8 @@ def stored_figures(path: Path) -> dict[str, Any]:
         return {}
 
 
-def settings_of(resolved: Resolved) -> list[Any]:
-    """The values of the keys that shape scores."""
+def settings_of(resolved: Resolved, defaults: Mapping[str, Any]) -> list[Any]:
+    """The values of the keys that shape scores. `defaults` replace those of the schema."""
     config, environment = resolved.sections, resolved.sections.environment
     values = list(map(resolved.get, KEYS))
     values += [config.rollout.response_limit(held_out=True), config.rollout.stop_token_ids]
@@ -119,13 +121,13 @@ def settings_of(resolved: Resolved) -> list[Any]:
         if not environment.plugins:  # an id or a URL
             values.append(environment.factory)
     for path in sorted(set(load_schema().marked(SHAPES_SCORES)) - {*KEYS, *ENVIRONMENT_KEYS}):
-        if resolved.get(path) != load_schema().find(path).default:
+        if resolved.get(path) != defaults.get(path, load_schema().find(path).default):
             values.append((path, resolved.get(path)))
     return values
 
 
-def scoring_of(resolved: Resolved, plugins: list[str]) -> list[Any]:
-    config, values, kept = resolved.sections, settings_of(resolved), kept_code.sources()
+def scoring_of(resolved: Resolved, plugins: list[str], defaults: Mapping[str, Any]) -> list[Any]:
+    config, values, kept = resolved.sections, settings_of(resolved, defaults), kept_code.sources()
     specs = map(PluginSpec.parse, plugins)
     functions = [(s.name, s.options, loading.code_of(s, kept)) for s in specs]
     if any(judge.__name__ in sources.imports(text) for *_, code in functions for text in code):
