@@ -13,8 +13,8 @@ from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.preflight.checks import check, check_inputs
 
 
-def resolved(tmp_path, text):
-    return resolve(["--job.config_file", str(write(tmp_path / "job.toml", text))])
+def resolved(tmp_path, text, *flags):
+    return resolve(["--job.config_file", str(write(tmp_path / "job.toml", text)), *flags])
 
 
 @pytest.mark.parametrize(
@@ -72,3 +72,9 @@ def test_values_are_listed_in_an_ascii_locale(tmp_path, terminal):
 def test_rules_of_the_data_section(tmp_path, line, message):
     (problem,) = check_inputs(resolved(tmp_path, f'[data]\npath = "a.csv"\n{line}')).problems
     assert message in problem and "job.toml)" in problem
+
+
+def test_a_prompt_source_on_the_command_line_does_not_lose_to_the_files_data(tmp_path):
+    job = resolved(tmp_path, '[data]\npath = "a.csv"', "--rl.data_source=mine:Prompts")
+    (problem,) = check_inputs(job).problems
+    assert "would ignore your prompt source" in problem

@@ -55,6 +55,13 @@ def data_section(job: CheckedJob) -> Iterator[str]:
     for key, value in paths + [("eval_sets", table.path) for table in data.eval_sets]:
         if value == [] or "" in paths_of(value):
             yield job.broken("a list of paths needs at least one, and no empty one", f"data.{key}")
+    path, source = (job.resolved.origins[key].source for key in ("data.path", "rl.data_source"))
+    if data.path and source is Source.COMMAND_LINE and path in (Source.FILE, Source.REGISTRY):
+        yield job.broken(
+            "the job would ignore your prompt source; copy its file without the [data] section",
+            "rl.data_source",
+            "data.path",
+        )
     if data.path == "":
         if job.resolved.sections.rl.epochs:
             yield job.broken("only data.path has a known size; use training.steps", "rl.epochs")
