@@ -57,10 +57,10 @@ def job(file, *keys):
     return resolve([f"--job.config_file={file}", *fixed, *keys])
 
 
-def stored_by_its_release(file, *keys):
-    """The job of a recipe that was shipped as `file`."""
+def stored_by_its_release(file, *keys, name=""):
+    """The job of a recipe that was shipped as `file`, and that its command called `name`."""
     path = job(file, *keys).write()
-    stored = json.loads(path.read_text().replace(f"{file.parent}/", ""))
+    stored = json.loads(path.read_text().replace(str(file), name or file.name))
     del stored["format"]
     path.write_text(json.dumps(stored))
     return Resolved.read(path)
@@ -169,3 +169,32 @@ def test_a_run_keeps_what_its_recipe_has_changed_until_the_user_sets_it(file, ke
         assert new.get(key) == old.get(key) != todays
         new.write()
     assert job(file.name, *data, f"--{key}={json.dumps(todays)}").get(key) == todays
+
+
+@pytest.mark.parametrize(
+    "folder", ["/lost/torchtitan_rl_ft", "torchtitan_rl_ft", "other/torchtitan_rl_ft"]
+)
+def test_a_run_keeps_the_values_of_a_recipe_that_it_named_in_another_installation(folder):
+    file = FIFTH.folder / "configs" / MOE
+    Path("other/torchtitan_rl_ft/configs").mkdir(parents=True)
+    shutil.copy(file, "other/torchtitan_rl_ft/configs")
+    begin_run(stored_by_its_release(file, name=f"{folder}/configs/{MOE}"))
+    assert job(MOE).where("rl.routing_replay").endswith("= False (kept from the run's start)")
+
+
+@pytest.mark.parametrize("name", [DENSE, f"mine/{DENSE}"])
+def test_a_copy_of_a_recipe_keeps_the_values_of_its_user_in_another_working_folder(name):
+    text = (FIFTH.folder / "configs" / DENSE).read_text()
+    (copy := Path("copy.toml")).write_text(text.replace("[rl]\n", "[rl]\nreward_workers = 5\n"))
+    run = stored_by_its_release(copy.absolute(), name=name)
+    assert run.get("rl.reward_workers") == 5 and run.given("rl.reward_workers")
+
+
+def test_a_run_keeps_the_defaults_that_a_kept_value_would_change():
+    """Without today's `data.path`, and on a host without the model, the job has other defaults."""
+    key = "comm.train_timeout_seconds"
+    file = THIRD.folder / "configs" / DENSE
+    before = job(file).get(key)
+    begin_run(stored_by_its_release(file))
+    shutil.rmtree("model")
+    assert job(DENSE).get(key) == before

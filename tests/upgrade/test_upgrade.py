@@ -14,6 +14,7 @@ import pytest
 from torchtitan_rl_ft import cli
 from torchtitan_rl_ft.config.derived.plugin_spec import BUILT_IN_REWARDS
 from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.config.markers import GROWS_WITH_MODEL
 from torchtitan_rl_ft.config.origins import Source
 from torchtitan_rl_ft.config.resolve import Resolved, resolve
 from torchtitan_rl_ft.config.schema.keys import load_schema
@@ -210,6 +211,13 @@ def test_a_key_that_was_never_set_keeps_its_value_unless_that_is_unsafe(killed):
 def test_a_value_of_the_user_is_not_replaced_by_a_safe_default(killed):
     edit(killed.run, {"rl.reward_workers": (8, "job.toml:3")})
     assert Resolved.read(killed.run).get("rl.reward_workers") == 8
+
+
+@of(SIXTH)
+def test_a_limit_that_grew_with_the_model_still_grows(killed):
+    edit(killed.run, {"weights.stall_timeout_s": (20.0, "command line")})
+    job = next_job("--weights.stall_timeout_s=20")
+    assert not any(map(job.is_set, load_schema().marked(GROWS_WITH_MODEL)))
 
 
 @of(SIXTH)

@@ -6,7 +6,6 @@ from __future__ import annotations
 import contextlib
 import copy
 import dataclasses
-import os
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -305,9 +304,11 @@ def new_job(overrides: Sequence[Override], registry: Callable[[str, str], Values
 
 
 def names_recipe(config_file: str) -> bool:
-    """Whether the file is one that comes with the package."""
-    name = os.path.basename(config_file)
-    return name in shipped() and folder_of(config_file).samefile(SHIPPED)
+    """Whether the file comes with the package, in any installation. It need not exist any more."""
+    path = Path(config_file)
+    if config_file in shipped() and not path.exists():
+        return True
+    return path.name in shipped() and path.resolve().parent.parts[-2:] == SHIPPED.parts[-2:]
 
 
 def _named_values(overrides: Sequence[Override], registry: Callable[[str, str], Values]) -> _Draft:

@@ -18,7 +18,7 @@ from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.loading.command_line import Override
 from torchtitan_rl_ft.config.loading.file_paths import marked_values
 from torchtitan_rl_ft.config.loading.file_values import Values
-from torchtitan_rl_ft.config.loading.toml_file import shipped
+from torchtitan_rl_ft.config.loading.toml_file import SHIPPED, shipped
 from torchtitan_rl_ft.config.markers import DATA_PATH, NODE_FOLDER, PER_START, PLUGIN, OnlyDefault
 from torchtitan_rl_ft.config.origins import DEFAULT, Origin, Source
 from torchtitan_rl_ft.config.registry import BASE, OWN_MODULE, base_default, registry_values
@@ -120,24 +120,29 @@ def _translate_plugins(values: Values, origins: dict[str, Origin]) -> None:
 def _never_set(job: Resolved, known: set[str]) -> dict[str, tuple[Any, Origin]]:
     """The value and origin of each key that the user has left to a default or a recipe, if a new
     job gets another value. The run had a value for the keys that are `known`."""
-    section = job.sections.job
-    recipe = section.config_file if names_recipe(section.config_file) else ""
+    file = job.sections.job.config_file
+    recipe = str(SHIPPED / os.path.basename(file)) if names_recipe(file) else ""
     unset = {key for key, origin in job.origins.items() if is_left_unset(origin, bool(recipe))}
+    # In another working folder, a user's copy of a recipe looks like the recipe.
+    unset -= {key for key in tables.NEW_DEFAULTS if job.given(key)}
     given = [
         Override(key, origin.lowered_from or job.get(key), origin)
         for key, origin in job.origins.items()
         if key not in unset and origin.source is not Source.AUTOMATIC and key != "job.config_file"
     ]
-    try:
-        new = new_job([Override("job.config_file", recipe), *given], _own_registry)
-    except ConfigError:  # the job's own checks report it
-        return {}
-    changes = {}
-    for key in unset - {*job.missing, *load_schema().marked(PER_START)}:
-        if not _same(key, job, new):
-            keeps = key in known and key not in tables.NEW_DEFAULTS
-            changes[key] = (job.get(key), KEPT) if keeps else (new.get(key), new.origins[key])
-    return changes
+    unset -= {*job.missing, *load_schema().marked(PER_START)}
+    to_keep, kept = (unset & known).difference(tables.NEW_DEFAULTS), set()
+    while True:  # a kept value can change the defaults of other keys
+        old = [Override(key, job.get(key), KEPT) for key in kept]
+        try:
+            new = new_job([Override("job.config_file", recipe), *given, *old], _own_registry)
+        except ConfigError:  # the job's own checks report it
+            return {}
+        differing = {key for key in unset - kept if not _same(key, job, new)}
+        if not differing & to_keep:
+            todays = {key: (new.get(key), new.origins[key]) for key in differing}
+            return todays | {key: (job.get(key), KEPT) for key in kept}
+        kept |= differing & to_keep
 
 
 def _own_registry(module: str, function: str) -> Values:

@@ -60,6 +60,7 @@ NEW_DEFAULTS = (
     # These follow other keys.
     "fault_tolerance.manager_timeout_s",
     "observability.ettr_sample_s",
+    "weights.fetch_timeout_s",
     # Safe defaults: failed calls, and calls that overlap.
     "environment.error_reward",
     "environment.timeout_reward",
