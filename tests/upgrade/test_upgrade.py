@@ -1,6 +1,7 @@
 """The upgrade of a run folder: who applies it, what it keeps, and what a kill leaves."""
 
 import dataclasses
+import gzip
 import itertools
 import json
 import os
@@ -20,9 +21,12 @@ from torchtitan_rl_ft.config.resolve import Resolved, resolve
 from torchtitan_rl_ft.config.schema.keys import load_schema
 from torchtitan_rl_ft.config.schema.retired import DELETED
 from torchtitan_rl_ft.job import setup
+from torchtitan_rl_ft.job.mirror.restore import restore
 from torchtitan_rl_ft.journal.audit import audit
 from torchtitan_rl_ft.journal.stored_run import StoredRun
 from torchtitan_rl_ft.plugins.protocols import PluginContext, Prompt
+from torchtitan_rl_ft.preflight import table
+from torchtitan_rl_ft.preflight.start import Command, Start
 from torchtitan_rl_ft.rollout import settings
 from torchtitan_rl_ft.rollout.dumps import load_dump
 from torchtitan_rl_ft.rollout.evaluation.series import series_of
@@ -302,6 +306,29 @@ def test_a_download_is_upgraded(tmp_path, release, images):
     data = stored(tmp_path / "run")
     assert (data["format"], data["values"]["data"]["images"]) == (FORMAT, images)
     assert audit(tmp_path / "run/journal").problems == []
+
+
+@of(FOURTH)
+def test_an_empty_machine_reads_the_data_as_the_mirrors_run_did(killed):
+    """Only a run of an earlier release finds that the file is compressed."""
+    unpack_mirror(empty := killed.path / "empty")
+    os.chdir(empty)
+    data = Path("data.jsonl")
+    data.write_bytes(gzip.compress(data.read_bytes()))
+
+    def checked():
+        job = next_job("--job.config_file=job.toml", "--recovery.auto_continue_train")
+        start = Start(job, Command.RUN)
+        for check in table.selected(start):
+            if check.name in ("mirror", "data"):
+                assert [
+                    each.text for each in table.findings(start, check) if each.ok is False
+                ] == []
+        return start
+
+    assert (first := checked()).downloads
+    restore(first.job)
+    assert not (second := checked()).downloads and second.job.get("data.guess_text")
 
 
 @of(FIRST)

@@ -23,7 +23,7 @@ from torchtitan_rl_ft.planning.model_sizes import PIXELS, image_tokens
 from torchtitan_rl_ft.preflight.findings import Finding, fact, refusal, warnings_of
 from torchtitan_rl_ft.preflight.rules.job import CheckedJob, Machine
 from torchtitan_rl_ft.preflight.rules.model import model_directory
-from torchtitan_rl_ft.preflight.start import Start
+from torchtitan_rl_ft.preflight.start import Command, Start
 
 MISSING_DATA = "missing data"
 """The name of a refusal for the data of a job that is not set up on this host yet."""
@@ -96,6 +96,8 @@ def data(start: Start) -> Iterator[Finding]:
     job = start.job
     if not start.plan.generates or (start.is_real and not job.sections.data.path):
         return
+    if start.downloads and start.command is Command.RUN:
+        return  # it is checked again after the download, with the keys that the run keeps
     from torchtitan_rl_ft.data.records import DataNotFound
     from torchtitan_rl_ft.preflight import inputs  # slow to import
 
