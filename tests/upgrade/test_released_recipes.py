@@ -1,6 +1,7 @@
 """Runs that began with a release's recipe resume with today's recipe of that name."""
 
 import json
+import re
 import shutil
 from pathlib import Path
 
@@ -198,3 +199,14 @@ def test_a_run_keeps_the_defaults_that_a_kept_value_would_change():
     begin_run(stored_by_its_release(file))
     shutil.rmtree("model")
     assert job(DENSE).get(key) == before
+
+
+def test_a_run_keeps_a_default_that_todays_recipe_states_and_its_own_file_does_not():
+    file, key = FIFTH.folder / "configs" / DENSE, "rl.eval_interval"
+    (copy := Path("copy.toml")).write_text(re.sub(r"(?m)^eval_interval.*", "", file.read_text()))
+    begin_run(stored_by_its_release(copy.absolute(), name=DENSE))
+    path, stated = Path("run/config.resolved.json"), job(DENSE, "--job.dump_folder=new").get(key)
+    stored = json.loads(path.read_text())
+    stored["values"]["rl"]["eval_interval"] = stated  # as if it had been the default
+    path.write_text(json.dumps(stored))
+    assert job(copy).get(key) == stated != job(copy, "--job.dump_folder=new").get(key)

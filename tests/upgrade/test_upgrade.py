@@ -241,6 +241,13 @@ def test_a_key_that_had_no_effect_gets_its_default(killed):
     assert job.get("checkpoint.load_step") == -1 and not job.given("checkpoint.load_step")
 
 
+@of(SECOND)
+def test_a_prompt_source_that_was_ignored_is_dropped(killed):
+    edit(killed.run, {"rl.data_source": ("mine:Source", "command line")})
+    job = Resolved.read(killed.run)
+    assert job.get("data.path") and not job.is_set("rl.data_source")
+
+
 def test_every_stored_key_exists_or_is_listed_as_deleted(killed):
     keys = {key.path for key in load_schema().all_keys()}
     assert stored(killed.run)["origins"].keys() <= keys | DELETED.keys()

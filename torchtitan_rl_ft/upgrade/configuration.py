@@ -32,6 +32,7 @@ from torchtitan_rl_ft.upgrade.homes import homes_of
 from torchtitan_rl_ft.upgrade.names import translated
 
 KEPT = Origin(Source.KEPT)
+_SOURCE = "rl.data_source"
 
 _KEPT_BY_A_RELEASE = re.compile(
     r"chosen at the start: the (run began in a release|run keeps the loss|recipe's \[data\] is)"
@@ -54,7 +55,10 @@ def upgraded(data: dict[str, Any], path: Path) -> dict[str, Any]:
         raise ValueError("it is not a job's configuration") from None
     job = Resolved.of_stored(values, origins)
     known = stored.keys() | later_keys().keys() | tables.ADDED.keys() | tables.MERGED.keys()
-    changes = _never_set(job, known)
+    changes = _never_set(job, known, "")
+    if names_recipe(file := job.sections.job.config_file):  # the next job may use either file
+        changes = {key: change for key, change in changes.items() if change[1] == KEPT}
+        changes |= _never_set(job, known, str(SHIPPED / os.path.basename(file)))
     changes |= {key: (v, KEPT) for key, v in explicit_keys(job, stored, path.parent).items()}
     for key, (value, origin) in changes.items():
         section, _, name = key.partition(".")
@@ -96,7 +100,11 @@ def _with_todays_keys(stored: dict[str, Any], origins: dict[str, Origin]) -> Val
     for key, spellings in tables.RESPELLED.items():
         for new in [new for old, new in spellings.items() if key in found and found[key] == old]:
             found[key] = new
-    for key, _ in load_schema().markers(OnlyDefault):  # other values had no effect
+    without_effect = [key for key, _ in load_schema().markers(OnlyDefault)]
+    path, source = (origins.get(key, DEFAULT).source for key in ("data.path", _SOURCE))
+    if found["data.path"] and source is Source.COMMAND_LINE and path is not source:
+        without_effect.append(load_schema().find(_SOURCE))
+    for key in without_effect:  # other values are refused now
         if found.get(key.path) != base_default(key):
             found[key.path], origins[key.path] = base_default(key), DEFAULT
     ours = {*Sections.__dataclass_fields__, *json.loads(TITAN_SNAPSHOT.read_text())["sections"]}
@@ -117,11 +125,10 @@ def _translate_plugins(values: Values, origins: dict[str, Origin]) -> None:
                 origins[path] = KEPT
 
 
-def _never_set(job: Resolved, known: set[str]) -> dict[str, tuple[Any, Origin]]:
+def _never_set(job: Resolved, known: set[str], recipe: str) -> dict[str, tuple[Any, Origin]]:
     """The value and origin of each key that the user has left to a default or a recipe, if a new
-    job gets another value. The run had a value for the keys that are `known`."""
-    file = job.sections.job.config_file
-    recipe = str(SHIPPED / os.path.basename(file)) if names_recipe(file) else ""
+    job gets another value. The run had a value for the keys that are `known`. Unless it is empty,
+    `recipe` replaces the job's file."""
     unset = {key for key, origin in job.origins.items() if is_left_unset(origin, bool(recipe))}
     # In another working folder, a user's copy of a recipe looks like the recipe.
     unset -= {key for key in tables.NEW_DEFAULTS if job.given(key)}

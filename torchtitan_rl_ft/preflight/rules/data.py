@@ -58,7 +58,8 @@ def data_section(job: CheckedJob) -> Iterator[str]:
     path, source = (job.resolved.origins[key].source for key in ("data.path", "rl.data_source"))
     if data.path and source is Source.COMMAND_LINE and path in (Source.FILE, Source.REGISTRY):
         yield job.broken(
-            "the job would ignore your prompt source; copy its file without the [data] section",
+            "the job would ignore your prompt source; copy its file without the [data] section, or "
+            "leave the source out to go on with that data",
             "rl.data_source",
             "data.path",
         )
