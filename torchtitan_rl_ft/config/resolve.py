@@ -415,15 +415,15 @@ class _Draft:
         origin = Origin(source_of(cases))
         rules = {p: rule for p, rule in defaults_in(cases).items() if _is_plain(self.origins[p])}
         constant = {p: r.value for p, r in rules.items() if not isinstance(r.value, Computed)}
-        if Case.EPISODES in cases:
-            constant |= self.episode_limits(constant)
+        if Case.OWN_TASK in cases:
+            constant |= self.token_limits(constant)
         for path, value in constant.items():
             self.put(path, value, origin)
         for path, rule in rules.items():
             if path not in constant:
                 self.put(path, rule.value_in(self.job()), origin)
 
-    def episode_limits(self, defaults: dict[str, Any]) -> dict[str, int]:
+    def token_limits(self, defaults: dict[str, Any]) -> dict[str, int]:
         """The token limits among `defaults`, shrunk to fit `longest_row`."""
         limits = {"rollout.max_prompt_tokens", "rollout.max_response_tokens"}
         unset = {path: defaults[path] for path in limits & defaults.keys()}

@@ -1,5 +1,4 @@
-"""Selects the defaults of a job with a pretrained model, `data.path` or an environment. The plain
-defaults suit the tiny model."""
+"""Selects the defaults of a job with a pretrained model, `data.path` or an environment."""
 
 from __future__ import annotations
 

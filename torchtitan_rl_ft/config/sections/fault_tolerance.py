@@ -196,7 +196,7 @@ class FaultToleranceSection:
     following ports, and a port in heal_address counts up in the same way. 0: any free port."""
 
     # With a real model, the transfer is most of any heal.
-    heal_warn_share: Annotated[float, UP_TO_ONE, Default(1.0, Case.REAL_SIZE)] = 0.5
+    heal_warn_share: Annotated[float, UP_TO_ONE] = 1.0
     """Warn when the state transfer takes more than a second and more than this fraction of a heal,
     which lasts from the quorum request until the state is loaded."""
 

@@ -84,7 +84,7 @@ class RecoverySection:
     """Seconds that the job pauses while its storage fails or is full. Then it exits with code 75,
     and can be resumed. 0: it does not pause."""
 
-    batch_wait_timeout_s: Annotated[PositiveFloat, Default(3600.0, Case.REAL_SIZE)] = 600.0
+    batch_wait_timeout_s: PositiveFloat = 3600.0
     """Seconds that a trainer waits for its next batch while rollout receives no samples, before it
     fails. It also limits the wait for an unreachable serving role, and for the start of the save
     after SIGTERM."""

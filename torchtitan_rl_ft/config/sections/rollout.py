@@ -183,9 +183,7 @@ class RolloutSection:
     """Python interpreter that runs SGLang. Empty: the one that runs the job."""
 
     # A GPU engine's first start compiles kernels and captures CUDA graphs.
-    engine_start_timeout_s: Annotated[
-        PositiveFloat, _OWN_ENGINES_ONLY, Default(1200.0, Case.REAL_SIZE)
-    ] = 300.0
+    engine_start_timeout_s: Annotated[PositiveFloat, _OWN_ENGINES_ONLY] = 1200.0
     """Seconds that an engine may take to start."""
 
     min_engines: int = 1
@@ -220,7 +218,7 @@ class RolloutSection:
     """Tokens between an engine's updates on a running request, and so the most that a sample loses
     when the engine dies. Requests for at most this many tokens are not streamed."""
 
-    request_timeout_s: Annotated[PositiveFloat, Default(1800.0, Case.REAL_SIZE)] = 120.0
+    request_timeout_s: PositiveFloat = 1800.0
     """Seconds that one prompt's generation may go without a token, not counting time in a queue
     while other requests make progress. Also the timeout of a reward call in the rollout process."""
 
@@ -248,7 +246,8 @@ class RolloutSection:
         Default(4096, Case.EPISODES),
         Default(128, Case.TINY_EPISODES),
     ] = 16
-    """Maximum length of a response, in tokens. Generation stops there."""
+    """Maximum length of a response, in tokens. Generation stops there. The defaults of both token
+    limits shrink to fit training.seq_len if you set that, or else the context of a local model."""
 
     eval_max_response_tokens: Annotated[NonNegativeInt, FOR_EVALUATION] = 0
     """Maximum length of a response in an evaluation. It must fit the engines' context, but may
