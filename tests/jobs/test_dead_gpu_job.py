@@ -14,6 +14,7 @@ from torchtitan_rl_ft.run_folder import ProcessId
 pytestmark = [pytest.mark.extended, pytest.mark.alone, pytest.mark.timeout(400)]
 
 JOB = """
+job.layout = "manual"
 data = {path = "rows.jsonl", eval_fraction = 0}
 training = {steps = 100000, seq_len = 32}
 optimizer = {lr = 1e-6}

@@ -16,6 +16,7 @@ from torchtitan_rl_ft.rollout.dumps import load_dump
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(480)]
 
 JOB = """
+job.layout = "manual"
 optimizer.lr = 3e-3
 lr_scheduler.decay_ratio = 1.0
 checkpoint.interval = 3

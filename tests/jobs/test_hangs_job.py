@@ -18,6 +18,7 @@ from torchtitan_rl_ft.events.log import Kind
 pytestmark = [pytest.mark.extended, pytest.mark.alone, pytest.mark.timeout(400)]
 
 JOB = """
+job.layout = "manual"
 data = {path = "rows.jsonl", eval_fraction = 0}
 rl = {reward = "token_rewards:graded_reward", groups_per_step = 6}
 rollout = {engines = 1, max_prompt_tokens = 16, max_response_tokens = 8, retain_ttl = 0}

@@ -59,6 +59,7 @@ def test_rows_outlive_their_sources(tmp_path, monkeypatch):
             fault_tolerance.replica_groups = 1
             recovery.auto_continue_train = true
             environment = {{factory = "{task}:Board", workers = 1}}
+            job.layout = "manual"
             rollout = {{engines = 1, max_response_tokens = 2, retain_ttl = 0}}
             [rl]
             reward = "{task}:typed"

@@ -13,6 +13,7 @@ from torchtitan_rl_ft.export.writer import read_record
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(480)]
 
 JOB = """
+job.layout = "manual"
 training.steps = 3
 fault_tolerance.replica_groups = 1
 export.best = true

@@ -31,6 +31,7 @@ from torchtitan_rl_ft.trainer.titan import dist_utils
 
 SPEC = TinySpec(layers=1)
 KEYS = {
+    "job.layout": "manual",
     "training.steps": 2,
     "training.seq_len": 64,
     "training.max_norm": 0.05,

@@ -27,6 +27,9 @@ def job(folder: Path, text: str = "", *argv: str, **kwargs: Any) -> Resolved:
 
 
 GOOD = """
+[job]
+layout = "manual"
+
 [training]
 steps = 100
 seq_len = 32

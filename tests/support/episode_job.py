@@ -21,6 +21,7 @@ TOOL = {
     "data.path": "rows.jsonl",
 }
 KEYS = {
+    "job.layout": "manual",
     "training.seq_len": 256,
     "training.local_batch_size": 1,
     "optimizer.lr": 1e-3,

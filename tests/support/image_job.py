@@ -11,6 +11,7 @@ from vision_models import make_vision_model
 STEPS = 5
 JOB = f"""
 job.use_gpus = false
+job.layout = "manual"
 data = {{path = "train.jsonl", eval_path = "test.jsonl", shuffle = false}}
 training.steps = {STEPS}
 optimizer.lr = 1e-3

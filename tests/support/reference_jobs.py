@@ -14,6 +14,7 @@ LIMIT = 1e-4  # of the distance that training moved the weights
 # Other keys have their defaults, which the reference takes from the docs.
 JOB = {
     "job.use_gpus": False,
+    "job.layout": "manual",
     "training.steps": 12,
     "training.seq_len": 32,
     "training.local_batch_size": 2,  # several micro-batches

@@ -64,6 +64,7 @@ class TrainerRun:
         if not forked:
             self.env[SWITCH_ENV] = "0"
         values = {
+            "job.layout": "manual",
             "training.steps": steps,
             "training.seq_len": 64,
             "training.mixed_precision_param": "float32",

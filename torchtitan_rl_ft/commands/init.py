@@ -23,9 +23,9 @@ def lacks_a_file(file: str | None, keys: Container[str]) -> bool:
 
 
 def in_place_of_a_file() -> list[Override]:
-    """The example's layout and recovery, for a job that a script describes."""
+    """The example's recovery, for a job that a script describes."""
     example = file_values(read_toml(str(SHIPPED / f"{_EXAMPLE}.toml")))
-    values = {"job.config_file": "", "job.layout": example["job"]["layout"]}
+    values = {"job.config_file": ""}
     values |= {f"recovery.{key}": value for key, value in example["recovery"].items()}
     origin = Origin(Source.FILE, "run() without a file")
     return [Override(path, value, origin) for path, value in values.items()]

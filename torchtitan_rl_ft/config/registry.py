@@ -51,8 +51,9 @@ def registry_values(module: str, function: str) -> Values:
     from_file = file_values(read_toml(name))
     anchor_paths(from_file, folder_of(name))
     for section, keys in from_file.items():
-        if section != "job":
-            values.setdefault(section, {}).update(keys)
+        if section == "job":
+            keys = {key: value for key, value in keys.items() if key == "layout"}
+        values.setdefault(section, {}).update(keys)
     return values
 
 

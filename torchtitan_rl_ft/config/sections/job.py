@@ -38,7 +38,7 @@ class JobSection:
     use_gpus: bool = True
     """Use the visible GPUs, if there are any. False: run on the CPU."""
 
-    layout: Literal["manual", "auto"] = "manual"
+    layout: Literal["manual", "auto"] = "auto"
     """auto: fit the job to the GPUs, by choosing colocation, engines, replica groups, their ranks
     and the micro-batch size. Keys that you set are kept (docs/reference/gpus.md). manual: unset
     keys have their defaults."""
