@@ -10,6 +10,7 @@ from torchtitan_rl_ft.config import resolve as resolving
 from torchtitan_rl_ft.config.loading.conditional_defaults import defaults_in
 from torchtitan_rl_ft.config.loading.limit_order import PHASE, PHASES, SILENCE, SUM, VOTE
 from torchtitan_rl_ft.config.markers import Case
+from torchtitan_rl_ft.models.tiny import make_tiny_model
 from torchtitan_rl_ft.preflight.checks import all_warnings
 from torchtitan_rl_ft.preflight.rules.job import CheckedJob, Machine
 from torchtitan_rl_ft.preflight.rules.replica_groups import timeouts, warnings
@@ -129,3 +130,19 @@ def test_a_derived_limit_follows_its_key(words, key, value):
     resolved = job(words)
     assert resolved.get(key) == value and not problems(resolved)
     assert resolved.with_overrides([]).values == resolved.values
+
+
+@pytest.mark.parametrize(
+    ("words", "limits"),
+    [
+        ("", (256, 256)),
+        ("--rollout.max_response_tokens 100", (412, 100)),
+        ("--training.seq_len 256", (128, 128)),
+    ],
+)
+def test_unset_token_limits_fit_the_context(tmp_path, words, limits):
+    model = make_tiny_model(tmp_path / "short", 0)  # 512 positions
+    resolved = job(f"--data.path a.csv --model.hf_assets_path {model} {words}")
+    rollout = resolved.sections.rollout
+    assert (rollout.max_prompt_tokens, rollout.max_response_tokens) == limits
+    assert resolved.get("training.seq_len") == sum(limits)

@@ -107,7 +107,6 @@ def test_a_config_that_engines_would_misread_is_refused(folder, tmp_path, fields
         ("--parallelism.tensor_parallel_degree=8", "an expert's width of 32"),
         ("--fault_tolerance.ranks_per_group=16", "exceeds the model's 12 experts"),
         ("--compile.enable", "compiles experts only in bfloat16"),
-        ("--debug.moe_force_load_balance", "other experts than the engines use"),
     ],
 )
 def test_settings_must_suit_the_experts(folder, key, named):

@@ -149,7 +149,7 @@ class Scenario:
         return 1 - steps_done / (self.steps + 2)
 
     def config(self, replica_id=0):
-        """The limits are a user's defaults."""
+        """The limits are a user's defaults, but fast scenarios wait less long for a batch."""
         config = Config(checkpoint=RLCheckpointManager.Config(initial_load_model_only=False))
         keys = {
             "fault_tolerance.enable": True,
@@ -168,13 +168,13 @@ class Scenario:
             "rl.updates_per_batch": self.updates,
             "rollout.placement": "colocated" if self.colocated else config.rollout.placement,
             "recovery.drop_non_finite_batches": True,
+            "recovery.batch_wait_timeout_s": 3600.0 if self.pace_s > 1 else 600.0,
             "loss.kind": "cispo",  # its gradient has no jump at the clip
             "loss.decoupled": self.updates > 1,
             "loss.on_policy": not (self.ahead or self.semi_sync),
         }
-        if self.pace_s > 1:  # the defaults for models of real size
+        if self.pace_s > 1:  # the default for models of real size
             keys["fault_tolerance.process_group_timeout_ms"] = 240_000
-            keys["recovery.batch_wait_timeout_s"] = 3600.0
         for key, value in (keys | self.keys).items():
             section, name = key.split(".")
             setattr(getattr(config, section), name, value)

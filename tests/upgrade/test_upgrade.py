@@ -248,6 +248,12 @@ def test_a_prompt_source_that_was_ignored_is_dropped(killed):
     assert job.get("data.path") and not job.is_set("rl.data_source")
 
 
+@of(SIXTH)
+def test_a_run_keeps_the_manual_layout_that_was_the_default(killed):
+    edit(killed.run, {"job.layout": ("manual", "default")})
+    assert (resolve([]).get("job.layout"), next_job().get("job.layout")) == ("auto", "manual")
+
+
 def test_every_stored_key_exists_or_is_listed_as_deleted(killed):
     keys = {key.path for key in load_schema().all_keys()}
     assert stored(killed.run)["origins"].keys() <= keys | DELETED.keys()

@@ -100,7 +100,11 @@ class Scenario:
                 max_response_tokens=MAX_TOKENS,
                 stop=self.stop,
                 pause_mode=self.pause_mode,
+                request_timeout_s=120.0,
+                engine_start_timeout_s=300.0,
             ),
-            recovery=sections.RecoverySection(partial_interval_tokens=self.partial_tokens),
+            recovery=sections.RecoverySection(
+                partial_interval_tokens=self.partial_tokens, batch_wait_timeout_s=600.0
+            ),
             environment=sections.EnvironmentSection(factory="game:Game" if self.episodes else ""),
         )
