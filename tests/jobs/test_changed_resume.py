@@ -41,7 +41,7 @@ def test_a_lost_sandbox_ends_the_job_which_resumes_at_another_temperature(tmp_pa
         job.wait_event(Kind.ACCEPT, 15)
         (calls / "down").touch()
         (calls / "go").touch()
-        assert job.end() == ExitCode.FAILED and "was unavailable for 3 s" in job.err(), job.story()
+        assert job.end() == ExitCode.FAILED and "scored for 3 s" in job.err(), job.story()
         assert job.step() == 3 and not job.audit().dropped
         episodes.start("--rollout.temperature=0.7")
         job.wait_for(lambda: "has been unavailable" in job.out(), "the constructor's wait")
