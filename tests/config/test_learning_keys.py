@@ -162,6 +162,7 @@ EFFECTS = {
     "data.guess_text": Effect(starts, True, inputs={"data.path": "western.jsonl"}),
     "data.skip_bad_rows": Effect(starts, True, inputs={"data.path": "bad.jsonl"}),
     "data.max_row_bytes": Effect(starts, 80),
+    "data.images": Effect(samples, "none", inputs=IMAGES),
     "data.image_folder": Effect(samples, "pictures", IMAGES),
     "data.max_image_pixels": Effect(samples, 4096, IMAGES),
     "environment.error_reward": Effect(

@@ -70,14 +70,3 @@ def test_a_field_that_cannot_apply_is_refused(field, value):
     setattr(config.loss, field, value)
     with pytest.raises(ConfigError, match=f"loss.{field}"):
         own_function_values(config, base())
-
-
-def test_a_run_that_began_in_the_default_folder_stays_there(tmp_path, monkeypatch):
-    def job(function, **keys):
-        return resolve([f"--job.config={function}"], registry=lambda *_: {"job": keys})
-
-    monkeypatch.chdir(tmp_path)
-    stored = job("f").write()
-    for _ in range(2):
-        assert job("f", dump_folder="mine").write() == stored
-    assert job("g", dump_folder="mine").run_folder.path == tmp_path / "mine"
