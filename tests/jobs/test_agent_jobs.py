@@ -104,6 +104,7 @@ def test_a_skyrl_environment(tmp_path):
 
 def test_an_openenv_server_that_is_lost_with_rollout(tmp_path):
     keys = {"training.steps": 4, "fault_tolerance.replica_groups": 1, "rl.groups_per_step": 2}
+    keys["rl.check_reward"] = False  # the random model solves no quiz
     with Job(tmp_path / "run") as job:
         with serve(quizzes=16) as url:  # half of the job's
             episodes = Episodes(job, keys | {"environment.factory": f"{url}/quiz"}).start()

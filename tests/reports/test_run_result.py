@@ -118,7 +118,7 @@ def test_samples_with_the_error_reward_count_once_after_a_rewind(run):
     rows = [{"step": step, "samples": 6, "error_reward/fraction": f} for step, f in shares]
     run.folder.metrics.write_text("".join(json.dumps(row) + "\n" for row in rows))
     lines = render_brief(summary_of(run.resolved, "ended"), "run")
-    assert "penalized  3 samples got the error reward" in lines
+    assert "penalized  3 samples failed or reached a limit" in lines
 
 
 def test_samples_that_were_given_up_are_shown_with_their_errors(run):

@@ -358,7 +358,7 @@ def _unscored_lines(summary: Summary) -> list[str]:
 
 
 def _penalized_text(samples: int) -> str:
-    return f"{samples_text(samples)} got the error reward" if samples else ""
+    return f"{samples_text(samples)} failed or reached a limit" if samples else ""
 
 
 def _overload_text(refusals: int) -> str:
