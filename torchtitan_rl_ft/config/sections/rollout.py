@@ -220,7 +220,7 @@ class RolloutSection:
 
     request_timeout_s: PositiveFloat = 1800.0
     """Seconds that one prompt's generation may go without a token, not counting time in a queue
-    while other requests make progress. Also the timeout of a reward call in the rollout process."""
+    while other requests make progress."""
 
     max_concurrent_groups: PositiveInt = 64
     """Maximum number of prompt groups that are generated at the same time. If it is not set, it
