@@ -47,7 +47,7 @@ IMAGES = {"model.hf_assets_path": "./seeing", "data.path": "images.jsonl"}
 PAIRS = {
     "data.path": "",
     "rl.data_source": f"{__name__}:Counting",
-    "rl.reward": f"{__name__}:listed",
+    "rl.reward": "scores.py:listed",
 }
 TOOLS = {"environment.tools": "game.py:echo"}
 GAME = {"environment.factory": "game.py:Game"}
@@ -189,7 +189,7 @@ NAMED = [
     ("debug.seed", 1, {}),
     ("model.init_seed", 1, {"model.hf_assets_path": "org/model"}),
     ("training.global_batch_size", 7, {}),
-    ("training.seq_len", 128, {}),
+    ("training.seq_len", 128, {"rollout.max_prompt_tokens": 512}),
     ("rollout.load_debug_rollout_data_subsample", 0.5, {}),
     ("rl.loss", "gspo", {}),
     ("rl.loss", "cispo", {}),
@@ -255,10 +255,6 @@ NOT_LEARNING = {
         manager_timeout_s max_commit_retries heal_address heal_port heal_warn_share""",
 }
 """Keys for the initial model, speed, memory, faults and reports, by section."""
-
-
-def listed(prompt, response):
-    return len(response.text) * isinstance(prompt.answer, list)
 
 
 class Counting:

@@ -53,6 +53,9 @@ def reward(prompt, response):
 
 def fragile_reward(prompt, response):
     return 1 / (len(response.text) % 3)
+
+def listed(prompt, response):
+    return len(response.text) * isinstance(prompt.answer, list)
 '''
 GAME = '''
 import time

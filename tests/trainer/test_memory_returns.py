@@ -15,6 +15,7 @@ from torchtitan_rl_ft.trainer.losses.batching import MicroBatcher
 from torchtitan_rl_ft.trainer.memory import advice, alarm, savings
 from torchtitan_rl_ft.trainer.process import preemption
 from torchtitan_rl_ft.trainer.rl_trainer import Config
+from torchtitan_rl_ft.upgrade import records
 
 SAMPLE, FULL, STEP_S, RESTART_S = 100, 800, 60.0, 90.0
 RANKS = pytest.mark.parametrize("ranks", [1, 2])
@@ -194,9 +195,10 @@ def test_a_preemption_ends_the_wait(group, monkeypatch):
 def test_records_without_a_history_hold_until_their_size_has_grown(group, tmp_path, monkeypatch):
     (own,) = tmp_path.glob("memory/trainers/*.json")
     own.unlink()
-    for name, tokens in (("trainer-0.0", 400), ("trainer-5.1", 200)):
+    for name, tokens in (("trainer-0.0", 400), ("trainer-0.1", 200)):
         record = {"micro_batch_tokens": tokens, "full_checkpointing": False}
         (tmp_path / "memory" / own.name.replace("trainer-0.0", name)).write_text(json.dumps(record))
+    records.trainer_memory(SimpleNamespace(run_folder=SimpleNamespace(path=tmp_path)))
     group.start()
     assert group.batcher.limit == 200 and group.said("earlier in this run")
     group.train(6)
