@@ -62,5 +62,5 @@ def test_a_filter_that_ends_the_rollout_process_does_not_complete_the_job(job):
     job.start(*KEYS, "--rl.filter", "poison_plugins:keep", "--recovery.role_max_restarts", "1")
 
     assert job.end(timeout_s=240) == ExitCode.FAILED, job.story()
-    assert job.step() == 1 and job.attempts("rollout") == 2
+    assert job.step() == 1 and "restarting rollout, attempt 2" in job.out()
     assert " in exits\n" in (job.folder.path / "logs/rollout/attempt_1.log").read_text()
