@@ -305,8 +305,8 @@ async def check_once_per_job(inputs: Inputs, note: ExitNote | None, warn: Warn) 
         await inputs.check_reward_in_worker(warn)
     except WrongReward:
         raise
-    except ConfigError:  # the job meets the same error when it loads that code
-        logger.info("the input checks did not finish", exc_info=True)
+    except ConfigError as e:  # the job meets the same error when it loads that code
+        logger.info("the input checks did not finish: %s", e)
         return
     except Exception as e:  # the user's code; the job reports what fails when it needs it
         logger.info("the input checks did not finish", exc_info=True)
