@@ -44,7 +44,7 @@ def test_a_lost_sandbox_ends_the_job_which_resumes_at_another_temperature(tmp_pa
         assert job.end() == ExitCode.FAILED and "scored for 3 s" in job.err(), job.story()
         assert job.step() == 3 and not job.audit().dropped
         episodes.start("--rollout.temperature=0.7")
-        job.wait_for(lambda: "has been unavailable" in job.out(), "the constructor's wait")
+        job.wait_for(lambda: "The job tries again for up to" in job.out(), "the constructor's wait")
         (calls / "down").unlink()
         episodes.finish()
         assert_each_prompt_trained_once(job, 16, "another temperature")

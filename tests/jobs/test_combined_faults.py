@@ -69,7 +69,7 @@ def test_it_runs_to_its_end_and_trains_every_prompt_once(tmp_path):
         (calls / "down").touch()
         outage.open()
         time.sleep(OUTAGE_S)
-        assert job.step() == 2 and "has been unavailable" in str(job.events(Kind.WARN))
+        assert job.step() == 2 and "samples wait for up to" in str(job.events(Kind.FAULT))
         (calls / "down").unlink()
 
         # The oldest group is half played, and the others more than fill the smaller batch.

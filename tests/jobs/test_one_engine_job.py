@@ -115,8 +115,10 @@ def test_an_error_in_the_close_of_the_users_code_skips_nothing(job: Job, tmp_pat
     assert job.attempts("rollout") == 1
     assert job.left() == [] and job.session is None
     (warning,) = [e for e in job.events(Kind.WARN) if "close()" in (e.cause or "")]
-    said = "close() of rl.reward failed: RuntimeError: the judge does not let go"
+    said = "rl.reward = 'plugins_of_a_user:Held': close() has failed; the log has its traceback"
     assert warning.cause == said and said in job.out() + job.err()
+    log = (job.folder.path / "logs/rollout/attempt_1.log").read_text()
+    assert "RuntimeError: the judge does not let go" in log
 
 
 def test_a_scaled_pool_outlives_a_frozen_role_but_not_its_job(job: Job, tmp_path: Path) -> None:

@@ -124,6 +124,14 @@ def test_plugin_that_cannot_be_loaded(run):
     assert "Traceback" not in output
 
 
+def test_a_source_that_exits_does_not_claim_a_complete_run(run, tmp_path):
+    source = "import sys\nclass Source:\n    def __init__(self, context): sys.exit(0)\n"
+    (tmp_path / "mine.py").write_text(source)
+    process = start(run, "--rl.data_source", f"{tmp_path}/mine.py:Source")
+    assert "a plug-in has called sys.exit(0)" in end(process)
+    assert process.returncode == ExitCode.FAILED
+
+
 def test_journal_folder_that_cannot_be_written(run):
     run.journal.write_text("in the way")
     process = start(run)

@@ -160,7 +160,8 @@ class PluginWorkers:
         await self._pool.replace(pid)
 
     async def close(self) -> None:
-        await self._pool.close()
+        if not await self._pool.close():
+            self._warn_once("close() has failed; the log has its traceback")
 
 
 class RewardWorkers(PluginWorkers):

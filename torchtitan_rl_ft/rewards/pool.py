@@ -116,11 +116,13 @@ class WorkerPool:
                         return
                 call = _Call(FEW_CALLS if call.most > FEW_CALLS else 1)
 
-    async def close(self) -> None:
-        """End all workers."""
+    async def close(self) -> bool:
+        """End all workers. Return False if an idle one has raised an exception on its way out."""
         self._closed, self._idle = True, []
         self._changed.set()
+        idle = [worker for worker in self._calls if worker.usable and worker.ready]
         await asyncio.gather(*(worker.stop() for worker in self._calls))
+        return all(worker.returncode != 1 for worker in idle)
 
     async def _exchange(
         self, call: _Call, questions: Sequence[Question], answers: list[Any], harmless_s: float

@@ -115,6 +115,8 @@ def main(resolved: Resolved) -> int:
         # The user's source and filter run here, and exit code 0 would say that the run is complete.
         with logging_stack_on_exit(in_place_of_0=ExitCode.FAILED):
             return clock.run(_interruptible(resolved, folder, events))
+    except SystemExit as e:
+        raise RuntimeError(f"a plug-in has called sys.exit({e.code!r})") from e
     except DumpInvalid as e:
         raise ConfigError(str(e)) from e
     except (JournalError, RolloutStalled, DumpWriteError, ImageLost, OSError) as e:

@@ -243,9 +243,9 @@ async def open_scorer(
         try:
             async with asyncio.timeout(resolved.sections.rollout.cleanup_timeout):
                 await opened.aclose()
-        except Exception as e:  # An error in the user's close() must not fail a finished run.
-            logger.exception("close() of the reward failed")
-            warn(f"close() of rl.reward failed: {type(e).__name__}: {e}")
+        except Exception as e:  # This must not fail a finished run.
+            logger.exception("closing the rewards failed")
+            warn(f"closing the rewards failed: {type(e).__name__}: {e}")
 
 
 async def _open_filter(

@@ -93,6 +93,10 @@ class Worker:
     def ended(self) -> bool:
         return self._exit.done()
 
+    @property
+    def returncode(self) -> int | None:
+        return self._exit.result() if self.ended else None
+
     async def ask(self, request: Any, timeout_s: float) -> Any:
         """`Channel.ask`, which kills the worker with its subprocesses if it is late or hangs up.
         Raises WorkerTimeout, WorkerDied."""
@@ -131,7 +135,7 @@ class Worker:
 
     async def _death(self) -> WorkerDied:
         await self._once(self.stop)  # its subprocesses must not run beside a recovery
-        return died(self._exit.result() if self.ended else None)
+        return died(self.returncode)
 
     async def _kill_late(self) -> None:
         children = await asyncio.to_thread(process.descendants, self.id)
