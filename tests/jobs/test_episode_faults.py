@@ -285,7 +285,7 @@ def test_async_episodes_go_on_without_trainers_and_a_failed_reset_is_no_zero(tmp
 @pytest.mark.parametrize("factory", ["BrokenReset", "BrokenStep"])
 def test_an_environment_that_always_fails_stops_the_job_with_one_error(factory, tmp_path):
     with Job(tmp_path / "run") as job:
-        keys = {"fault_tolerance.replica_groups": 1}
+        keys = {"fault_tolerance.replica_groups": 1, "environment.outage_timeout_s": 5}
         Episodes(job, keys | {"environment.factory": f"logged_tools.py:{factory}"}).start()
         assert job.end() == ExitCode.CONFIG, job.story()
         assert job.left(within_s=10) == [] and workers(job) == []
@@ -293,4 +293,5 @@ def test_an_environment_that_always_fails_stops_the_job_with_one_error(factory, 
     print(error)
     assert "environment.factory" in error
     assert "RuntimeError: the sandbox is down (logged_tools.py:" in error
-    assert "Traceback" not in job.err() and job.attempts("rollout") <= 1
+    assert 'raise RuntimeError("the sandbox is down")' in job.err()
+    assert job.err().count("Traceback") == 1 and job.attempts("rollout") <= 1
