@@ -29,6 +29,8 @@ INSTALLER ?= uv
 ARGS ?=
 AREA ?=
 WORKERS ?= 2
+# Many extended tests wait for a time limit, and a third process uses the cores meanwhile.
+test-all test-extended test-left-out: WORKERS = 3
 NEXT_VENV ?= $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/torchtitan_rl_ft/next
 RUN_FOLDER ?= outputs/rl_ft-$(shell date +%Y%m%d-%H%M%S)
 
@@ -67,7 +69,7 @@ demo: environment
 QUIET_EXIT := PYTHONWARNINGS="ignore:builtin type swig:DeprecationWarning"
 PYTEST := $(QUIET_EXIT) $(BIN)/python -m pytest -q
 REGULAR := not soak and not slurm and not cluster and not next
-PARALLEL := -n $(WORKERS) --dist loadfile --no-loadscope-reorder --max-worker-restart 0
+PARALLEL = -n $(WORKERS) --dist loadfile --no-loadscope-reorder --max-worker-restart 0
 # Naming them spares each worker the import of all other test files.
 CI_FILES = $(sort $(shell grep -rlw --include='test_*.py' 'pytest\.mark\.ci' tests))
 

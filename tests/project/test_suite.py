@@ -10,6 +10,7 @@ import pytest
 
 TESTS = Path(__file__).parents[1]
 PARALLEL = ("-p", "xdist", "-n2", "--dist=loadfile", "--no-loadscope-reorder")
+LIGHT = "pytestmark = [pytest.mark.alone, pytest.mark.light]"
 EXAMPLE = """
 import pytest
 def test_1(): pass
@@ -93,6 +94,20 @@ def test_no_worker_runs_beside_a_file_that_needs_the_machine(suite):
     log = (suite / "log").read_text()
     assert "aaaa" in log and "cccc" in log
     assert set(log[:2]) == {"b", "d"}
+
+
+def test_light_files_run_beside_each_other(suite):
+    write(suite, "ab", LOGS_ITS_SPAN + LIGHT)
+    assert len(passed_tests(suite, *PARALLEL)) == 4
+    assert set((suite / "log").read_text()[:2]) == {"a", "b"}
+
+
+def test_no_other_file_runs_beside_a_light_one(suite):
+    (suite / "log").write_text("--")  # no file waits for another
+    write(suite, "a", LOGS_ITS_SPAN + LIGHT)
+    write(suite, "b", LOGS_ITS_SPAN)
+    assert len(passed_tests(suite, *PARALLEL)) == 4
+    assert "aaaa" in (suite / "log").read_text()
 
 
 def test_waiting_for_the_machine_counts_against_no_timeout(suite):
