@@ -2,12 +2,18 @@
 
 Such a process binds its port seconds later, and an engine tens of seconds later. The ports
 therefore lie below the ephemeral range, from which the kernel might assign them meanwhile.
+
+To keep other processes from choosing the same port, the chooser claims it: it locks the byte with
+that number in a file that all can read. That takes one descriptor, and leaves nothing behind.
 """
 
 from __future__ import annotations
 
+import fcntl
+import os
 import secrets
 import socket
+import struct
 from collections import deque
 from collections.abc import Iterable
 from contextlib import ExitStack, suppress
@@ -21,8 +27,16 @@ LOWEST_PORT = 20000
 PORT_TRIES = 64
 LAST_PORT = 65535
 
-_chosen: deque[int] = deque(maxlen=1024)
+CLAIMS_FILE = LOCAL_PORTS
+KEPT_CLAIMS = 1024
+
+_OFD_GETLK, _OFD_SETLK = 36, 37  # some builds of Python lack these names
+_FLOCK = struct.Struct("hhqqi4x")
+
+_chosen: deque[int] = deque()
 """This process's latest choices. They look free until their owners have started."""
+
+_claims_fd: int | None = None
 
 
 def free_port() -> int:
@@ -71,8 +85,47 @@ def _bind(s: socket.socket, host: str) -> None:
         for _ in range(PORT_TRIES):
             if (port := secrets.randbelow(lowest - LOWEST_PORT) + LOWEST_PORT) in _chosen:
                 continue
-            with suppress(OSError):
-                s.bind((host, port))
-                _chosen.append(port)
-                return
+            if _claim(port):
+                with suppress(OSError):
+                    s.bind((host, port))
+                    _chosen.append(port)
+                    if len(_chosen) > KEPT_CLAIMS:
+                        _release(_chosen.popleft())
+                    return
+            _release(port)
     s.bind((host, 0))
+
+
+def _claim(port: int) -> bool:
+    """Whether no other process claims the port. A file that is only readable takes only shared
+    locks, so this locks first and then looks for another's lock."""
+    _lock(_OFD_SETLK, fcntl.F_RDLCK, port)
+    return _lock(_OFD_GETLK, fcntl.F_WRLCK, port) == fcntl.F_UNLCK
+
+
+def _release(port: int) -> None:
+    _lock(_OFD_SETLK, fcntl.F_UNLCK, port)
+
+
+def _lock(command: int, kind: int, port: int) -> int:
+    """Returns the kind of lock that the kernel reports, or F_UNLCK if it has no such locks."""
+    global _claims_fd
+    try:
+        if _claims_fd is None:
+            _claims_fd = os.open(CLAIMS_FILE, os.O_RDONLY)
+        answer = fcntl.fcntl(_claims_fd, command, _FLOCK.pack(kind, os.SEEK_SET, port, 1, 0))
+    except OSError:
+        return fcntl.F_UNLCK
+    return _FLOCK.unpack(answer)[0]
+
+
+def _leave_claims_to_parent() -> None:
+    """Processes that share the descriptor would not see each other's locks."""
+    global _claims_fd
+    if _claims_fd is not None:
+        with suppress(OSError):
+            os.close(_claims_fd)
+        _claims_fd = None
+
+
+os.register_at_fork(after_in_child=_leave_claims_to_parent)
