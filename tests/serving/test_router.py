@@ -26,6 +26,7 @@ from torchtitan_rl_ft.base.concurrency.changes import Changes
 from torchtitan_rl_ft.base.events.log import EventList
 from torchtitan_rl_ft.journal.samples import GenerateRequest, RequestFailed, RequestRejected
 from torchtitan_rl_ft.serving.engines.client import EngineRefused, EngineUnreachable
+from torchtitan_rl_ft.serving.engines.roles import EngineRole
 from torchtitan_rl_ft.serving.sampling import affinity
 from torchtitan_rl_ft.serving.sampling.router import MAX_ABORTS, EngineGone, Router
 
@@ -407,6 +408,36 @@ async def test_a_bad_request_goes_back_at_once() -> None:
         await bench.generate()
     assert not bench.engines[1].asked
     assert not bench.moves
+
+
+@pytest.mark.parametrize("own_refuses", [False, True])
+async def test_only_an_own_engine_rejects_a_request(own_refuses: bool) -> None:
+    async def refuses(engine: ScriptedEngine, body: dict[str, Any], take: Take) -> None:
+        raise EngineRefused(400, f"says {engine.name}")
+
+    bench = Bench(refuses, refuses, refuses if own_refuses else answers)
+    for joined in bench.engines[:2]:
+        joined.plan.role = EngineRole.JOINED
+    if own_refuses:
+        with pytest.raises(RequestRejected, match="says engine-2"):
+            await bench.generate()
+    else:
+        assert {s.engine for s in await bench.generate()} == {"engine-2"}
+    assert [len(e.asked) for e in bench.engines] == [1, 0, 1]
+
+
+@pytest.mark.parametrize(
+    ("role", "convicted"), [(EngineRole.ACTIVE, True), (EngineRole.JOINED, False)]
+)
+async def test_only_an_own_engine_convicts_one_that_gave_nan(role, convicted: bool) -> None:
+    async def errs(engine: ScriptedEngine, body: dict[str, Any], take: Take) -> None:
+        say(engine, body, take, 0, 0, 4)
+        say(engine, body, take, 0, 4, 5, output_token_logprobs=[[float("nan"), token(1, 4), None]])
+
+    bench = Bench(errs, answers)
+    bench.engines[1].plan.role = role
+    assert [s.engine for s in await bench.generate(1)] == ["engine-1"]
+    assert bench.engines[0].gone.is_set() is convicted
 
 
 async def test_a_continuation_that_is_refused_starts_anew() -> None:

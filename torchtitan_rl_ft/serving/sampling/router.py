@@ -344,7 +344,7 @@ class Router:
         if images:
             for leg in legs:
                 leg.prompt_tokens = len(request.input_ids)
-        if request.seeds is None and engine.engines[0].plan.role is EngineRole.JOINED:
+        if request.seeds is None and _is_joined(attempt):
             # It may be deterministic, and would then use one seed for all unseeded requests.
             request = replace(request, seeds=[secrets.randbits(31) for _ in range(request.n)])
         body = request_body(request, work.drafts, indices, self._interval_tokens, stop_of, images)
@@ -362,8 +362,11 @@ class Router:
         """Mark as faulty the engines that gave non-finite log-probs for samples that another engine
         has now finished.
 
-        The successful `attempt` shows that neither the prompt nor the weights cause the NaN.
+        The successful `attempt` shows that neither the prompt nor the weights cause the NaN. A
+        joined engine's answer shows nothing, because its worker may have forged it.
         """
+        if not work.not_finite or _is_joined(attempt):
+            return
         sound = attempt.destination
         cause = f"its log-probs were not finite for a request that {sound.name} then answered"
         for engines in work.not_finite:
@@ -405,12 +408,13 @@ class Router:
         """Handle an attempt that ended with `error`: discard any invalid tokens, and put the engine
         and the prompt under suspicion.
 
-        Raises RequestRejected if the engine refused the prompt itself as invalid.
+        Raises RequestRejected if one of the job's own engines refused the prompt itself as invalid.
+        A joined engine's refusal is a failure like any other, which leads to an own engine.
         """
         engine = attempt.destination
         lengths, was_read = work.lengths, work.prompt_was_read
         if isinstance(error, EngineRefused):
-            if 400 <= error.status < 500:
+            if 400 <= error.status < 500 and not _is_joined(attempt):
                 if not work.tokens:
                     raise RequestRejected(error.message) from error
                 # The engine refused to continue partial samples. The prompt alone may be valid, so
@@ -610,6 +614,10 @@ class Router:
         if not can_continue(work.request.sampling):
             self.continued_tokens -= work.tokens
             self.wasted_tokens += work.restart()
+
+
+def _is_joined(attempt: LaneRequest) -> bool:
+    return attempt.destination.engines[0].plan.role is EngineRole.JOINED
 
 
 def _undisturbed(attempt: LaneRequest) -> bool:
