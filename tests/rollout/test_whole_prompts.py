@@ -128,6 +128,20 @@ def test_rows_that_the_template_refuses_are_skipped_on_request(job, tmp_path):
         assert inputs.prompts_per_epoch() == 28
 
 
+@pytest.mark.parametrize("checked", [1000, 2], ids=["small data", "large data"])
+@pytest.mark.parametrize("key", ["--rollout.max_prompt_tokens=50", "--data.skip_bad_rows=true"])
+def test_an_epoch_lacks_a_lost_row_that_no_sample_has(job, tmp_path, monkeypatch, key, checked):
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+    monkeypatch.setattr(extremes, "CHECKED_ROWS", checked)
+    monkeypatch.setattr(extremes, "KEPT", 1)
+    monkeypatch.setattr("torchtitan_rl_ft.rollout.input_checks.MEASURED_ROWS", 1)
+    lost = "raise_exception('No')" if "skip" in key else "'x' * 60"
+    template = "{{ LOST if messages[0].content == '7+1' else messages[0].content }}"
+    save_tool_model(tmp_path / "model", template.replace("LOST", lost), ())
+    with opened(job([], key, "--rl.eval_prompts=0")) as inputs:
+        assert inputs.prompts_per_epoch() == 29
+
+
 def test_a_test_file_is_scored_whole(job, tmp_path):
     write(tmp_path / "test.jsonl", jsonl(*sums(100, 250)))
     for flags, count in (((), 150), (("--rl.eval_prompts=100",), 100)):

@@ -168,12 +168,17 @@ class Inputs:
         return {each.name: self._lengths(each.prompts) for each in self.held_out}
 
     def prompts_per_epoch(self) -> int:
-        """The training rows that the job keeps. All are checked only if a sample loses one."""
+        """The training rows that the job keeps. All are counted, unless the survey shows that none
+        is lost."""
         data, limit = self.dataset, self.resolved.sections.rollout.max_prompt_tokens
         assert data is not None
-        drops = self.resolved.get(DROP) and max(self._lengths(self.prompts(MEASURED_ROWS))) > limit
-        skips = self.resolved.sections.data.skip_bad_rows and self.survey.skipped
-        if self.stand_in or not (drops or skips):
+        if self.stand_in:
+            return data.training_rows
+        drops = self.resolved.get(DROP) and (self.survey.long or not self.survey.complete)
+        skips = self.resolved.sections.data.skip_bad_rows and (
+            self.survey.skipped or self.survey.checked < data.rows
+        )
+        if not (drops or skips):
             return data.training_rows
         return fitting_prompts(data, self._counts, limit - self._added_by_reset)
 
