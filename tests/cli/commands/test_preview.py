@@ -48,6 +48,13 @@ def test_text_shows_the_prompt_without_control_characters(run):
     assert "first prompt     1\\x1b[2J\n" in out and "reward           1\n" in out
 
 
+def test_text_says_that_a_row_has_no_answer(run):
+    Path("sums.csv").write_text("question\n1+2\n")
+    Path("r.py").write_text("def f(solution_str): return len(solution_str)")
+    code, out, err = run("preview", "job.toml", "--rl.reward", "r.py:f")
+    assert code == 0 and "first answer     (the row has none)" in out, err
+
+
 def test_a_plug_in_source_is_previewed(run):
     found = json.loads(run("preview", "rl_ft.toml", "--json")[1])
     assert found["answer"] == "".join(sorted(found["prompt"][:2])) and "reward" not in found

@@ -15,6 +15,8 @@ from torchtitan_rl_ft.job.preflight.inputs import (
     describe_total,
 )
 
+NO_ANSWER = "(the row has none)"
+
 
 def render(found: dict[str, Any]) -> str:
     tokens = found["prompt_tokens"]
@@ -25,7 +27,7 @@ def render(found: dict[str, Any]) -> str:
         "{too_long} of {measured} measured".format(**tokens),
         "response limit": f"{found['max_response_tokens']} tokens",
         "first prompt": found["prompt"],
-        "first answer": json.dumps(found["answer"], ensure_ascii=False),
+        "first answer": _answer_text(found["answer"]),
     }
     if (images := found.get("images")) and images["of_row"]:
         line = "{size[0]}x{size[1]}, seen as {scaled[0]}x{scaled[1]}: {tokens} tokens"
@@ -54,8 +56,12 @@ def _training_set_rows(facts: dict[str, Any]) -> dict[str, str]:
         "source": facts["source"],
         "functions": ", ".join(facts["functions"]) or "none",
         "first prompt": facts["prompt"],
-        "first answer": json.dumps(facts["answer"], ensure_ascii=False),
+        "first answer": _answer_text(facts["answer"]),
     } | _score_rows(facts)
+
+
+def _answer_text(answer: object) -> str:
+    return NO_ANSWER if answer is None else json.dumps(answer, ensure_ascii=False)
 
 
 def _score_rows(found: dict[str, Any]) -> dict[str, str]:
@@ -89,5 +95,6 @@ def _set_text(facts: dict[str, Any]) -> str:
     text = "{prompts} prompts x " + (sampled if facts["temperature"] else "1 greedy")
     text += ", up to {max_response_tokens} tokens"
     if facts["name"]:
-        text = "{name}: " + text + "\n  first prompt {prompt!r}\n  first answer {answer!r}"
+        answer = NO_ANSWER if facts["answer"] is None else "{answer!r}"
+        text = "{name}: " + text + "\n  first prompt {prompt!r}\n  first answer " + answer
     return text.format(**facts)
