@@ -160,7 +160,8 @@ class EngineGuard(Reviewer):
         if self._disputed == tip:
             raise ConfigError(
                 f"step {tip.step + 1} is not trained: {excess}, also with new samples. Likely "
-                "causes are rollout.engine_args and a faulty device. Correct that and run the same "
+                "causes are engines with a coarser dtype than training.mixed_precision_param, "
+                "other rollout.engine_args, and a faulty device. Correct that and run the same "
                 "command, or raise recovery.logprob_tolerance to train anyway"
             )
         self._disputed = tip
