@@ -309,6 +309,16 @@ def test_step_line_leaves_out_what_is_not_known():
     assert step_line(view(RUN)) == "step 0/8  groups 0/2  engines 0/2"
 
 
+@pytest.mark.parametrize(
+    ("states", "shown"),
+    [((), "kept"), (("stale", "installing"), "kept"), (("serving",), "1/2"), (("retired",), "0/2")],
+)
+def test_step_line_does_not_count_kept_engines_as_lost(states, shown):
+    before = RUN, engine(0, "serving"), engine(1, "serving")
+    made = view(*before, AGAIN, *(engine(0, state) for state in states))
+    assert step_line(made).endswith(f"  engines {shown}")
+
+
 # Debug modes ----------------------------------------------------------------------------
 
 

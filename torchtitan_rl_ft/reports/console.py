@@ -14,6 +14,7 @@ from rich.text import Text
 
 from torchtitan_rl_ft.base.events import types as ev
 from torchtitan_rl_ft.base.events.follower import RunFollower
+from torchtitan_rl_ft.base.events.log import UPDATING
 from torchtitan_rl_ft.base.events.metric_rows import Row
 from torchtitan_rl_ft.base.events.model import RunModel
 from torchtitan_rl_ft.base.host.terminal import duration
@@ -41,13 +42,22 @@ def step_line(model: RunModel) -> str:
         parts.append(f"kl {kl:z.3f}")
     # `participants` includes groups that were started by hand.
     parts.append(f"groups {row.get('participants') or model.groups_alive:.0f}/{model.groups}")
-    if model.engines:
+    if _awaits_kept_engines(model):
+        parts.append("engines kept")
+    elif model.engines:
         parts.append(f"engines {model.engines_serving}/{model.engines_expected}")
     if (step_s := row.get("time/step_s")) is not None:
         parts.append(duration(step_s, 2))
     if model.processes.parked:
         parts.append("degraded")
     return "  ".join(parts)
+
+
+def _awaits_kept_engines(model: RunModel) -> bool:
+    """A resume can train a stored batch before any kept engine reports that it serves."""
+    kept = model.first_event is not None and model.first_event.phase == "reattach"
+    states = {engine.state for engine in model.processes.engines.values()}
+    return kept and not model.engines_serving and bool(states) and states <= {"unknown", *UPDATING}
 
 
 def _dump_line(dump: ev.Dump, total: int) -> str:
