@@ -47,7 +47,9 @@ class RewardCall:
     """Everything that a convention may pass to a function."""
 
     prompt: Prompt
-    prompt_ids: list[int]
+    prompt_ids: list[int] | None
+    """Only slime's convention is sure to get them."""
+
     responses: list[Response]
     """A whole prompt group if the convention is batched, otherwise one response."""
 
@@ -491,6 +493,7 @@ class _Status(str, Enum):  # noqa: UP042 (an environment may run on Python 3.10)
 
 def _slime(function: Function, call: RewardCall) -> Any:
     prompt, response = call.prompt, call.responses[0]
+    assert call.prompt_ids is not None, "the function had another signature when the job began"
     # A function that imports slime compares the status with slime's own enum.
     slime = sys.modules.get("slime.utils.types")
     status = slime.Sample.Status if slime else _Status

@@ -24,6 +24,7 @@ from torchtitan_rl_ft.task.plugins.forks.client import advice_on_timeouts
 from torchtitan_rl_ft.task.plugins.protocols import PluginContext, Prompt, Response
 from torchtitan_rl_ft.task.plugins.workers.channel import WorkerTimeout
 from torchtitan_rl_ft.task.plugins.workers.process import WorkerDied, WorkerRefused
+from torchtitan_rl_ft.task.rewards.conventions import SLIME
 from torchtitan_rl_ft.task.rewards.judge import Ticket
 from torchtitan_rl_ft.task.rewards.pool import Question, WorkerPool
 from torchtitan_rl_ft.task.rewards.questions import NoJudge, with_judges
@@ -311,15 +312,20 @@ class RewardWorkers(PluginWorkers):
     ) -> list[dict[str, Any]]:
         shared = {
             "prompt": prompt.to_json(),
-            "prompt_ids": self._encode(prompt.text),
             "step": self.settings.step(),
             "epochs_per_step": self.settings.epochs_per_step,
             "options": self.settings.options,
         }
         whole = [(positions[0], list(map(vars, responses)))]
         singly = [(i, [vars(each)]) for i, each in zip(positions, responses, strict=True)]
+
+        def own(spec: str) -> dict[str, Any]:
+            # The ids take longer to make and to send than all the rest, and only slime passes them.
+            wanted = self.conventions[spec] == SLIME.name
+            return {"spec": spec, "prompt_ids": self._encode(prompt.text) if wanted else None}
+
         return [
-            shared | {"spec": spec, "sample": first, "responses": part}
+            shared | own(spec) | {"sample": first, "responses": part}
             for spec in specs
             for first, part in (whole if spec in self.batched else singly)
         ]
