@@ -12,9 +12,14 @@ ZEN_4 = {"cpu_name": "AMD EPYC", "avx512_bf16": True}
 
 @pytest.fixture(autouse=True)
 def default_library():
-    before, MATMUL.fp32_precision = MATMUL.fp32_precision, "none"
+    backends = MATMUL, torch.backends.cuda.matmul
+    overall, before = torch.get_float32_matmul_precision(), [b.fp32_precision for b in backends]
+    torch.set_float32_matmul_precision("highest")
+    MATMUL.fp32_precision = "none"
     yield
-    MATMUL.fp32_precision = before
+    torch.set_float32_matmul_precision(overall)
+    for backend, precision in zip(backends, before, strict=True):
+        backend.fp32_precision = precision
 
 
 class Products(TorchFunctionMode):
@@ -52,3 +57,6 @@ def test_onednn_multiplies_only_where_it_is_faster_and_exact(monkeypatch, cpu, r
     with Products(rounds_to):
         assert cpu_products.use_fastest() == onednn
     assert MATMUL.fp32_precision == ("bf16" if onednn else "none")
+    # A user's loss may ask, and torch raises if its settings disagree.
+    assert torch.get_float32_matmul_precision() == ("medium" if onednn else "highest")
+    assert torch.backends.cuda.matmul.allow_tf32 == onednn

@@ -25,6 +25,9 @@ def use_fastest() -> bool:
     if cpu.get("amx_tile") or not _keeps_every_bit():
         matmul.fp32_precision = before
         return False
+    # `torch.get_float32_matmul_precision()` raises unless torch's older setting agrees. That one
+    # also allows TF32 on a GPU, which a CPU trainer does not have.
+    torch.set_float32_matmul_precision("medium")
     return True
 
 
