@@ -9,7 +9,7 @@ from torchtitan_rl_ft.base.run_folder import RunFolder
 from torchtitan_rl_ft.cli.api import calling, job_process
 from torchtitan_rl_ft.config import registry
 from torchtitan_rl_ft.config.errors import ConfigError
-from torchtitan_rl_ft.job import setup
+from torchtitan_rl_ft.job import run_lock
 from torchtitan_rl_ft.models import queries
 from torchtitan_rl_ft.models.hf_config import ModelConfigError
 from torchtitan_rl_ft.serving.engines.start_failures import may_pass
@@ -24,16 +24,21 @@ def test_a_mix_of_problems_needs_a_change():
 
 @pytest.mark.parametrize(
     ("file", "resumes", "code"),
-    [(None, True, 2), ("exit.json", True, 1), ("exit.json", False, 2), (setup.LOCK_FILE, True, 1)],
+    [
+        (None, True, 2),
+        ("exit.json", True, 1),
+        ("exit.json", False, 2),
+        (run_lock.LOCK_FILE, True, 1),
+    ],
     ids=["running here", "ending", "would not resume", "other host"],
 )
 def test_a_lock_is_transient_if_its_job_may_be_ending(tmp_path, monkeypatch, file, resumes, code):
-    monkeypatch.setattr(setup, "LOST_LOCK_WAIT_S", 0)
+    monkeypatch.setattr(run_lock, "LOST_LOCK_WAIT_S", 0)
     folder = RunFolder(tmp_path)
-    with setup.exclusive(folder):
+    with run_lock.exclusive(folder):
         if file:
             (tmp_path / file).write_text("old-head")
-        with pytest.raises(ConfigError) as refused, setup.exclusive(folder, wait=resumes):
+        with pytest.raises(ConfigError) as refused, run_lock.exclusive(folder, wait=resumes):
             pass
     assert refused.value.exit_code == code
 

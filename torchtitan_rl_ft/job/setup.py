@@ -4,19 +4,15 @@ from __future__ import annotations
 
 import os
 import shutil
-import socket
 import sys
-import time
 from collections.abc import Generator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 
-from torchtitan_rl_ft.base import files
-from torchtitan_rl_ft.base.exit_codes import Transient, transient_if
-from torchtitan_rl_ft.base.files import NO_LOCKS
+from torchtitan_rl_ft.base.exit_codes import Transient
 from torchtitan_rl_ft.base.host.stderr import say
-from torchtitan_rl_ft.base.host.storage import journal_problem, sharing_problem, without_locks
+from torchtitan_rl_ft.base.host.storage import journal_problem, sharing_problem
 from torchtitan_rl_ft.base.liveness.device_claims import revoke_claims
 from torchtitan_rl_ft.base.run_folder import RUN_ENV, SECRET_ENV, STANDBY_ENV, RunFolder
 from torchtitan_rl_ft.base.session_folder import ServingAt, SessionUnreadable
@@ -39,115 +35,19 @@ from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.sections import Sections
 from torchtitan_rl_ft.job import experiment, inputs, resuming, transport, user_code
 from torchtitan_rl_ft.job.model_identity import record_model
+from torchtitan_rl_ft.job.run_lock import LOCK_FILE as LOCK_FILE
+from torchtitan_rl_ft.job.run_lock import briefly
+from torchtitan_rl_ft.job.run_lock import exclusive as exclusive
+from torchtitan_rl_ft.job.run_lock import require_unlocked as require_unlocked
 from torchtitan_rl_ft.job.session import SERVING, Session
 from torchtitan_rl_ft.job.start_warnings import StartWarnings
 from torchtitan_rl_ft.job.upgrade.folder import is_due, upgrade
 from torchtitan_rl_ft.serving.policy.versions import VersionsCorrupt, VersionStore
-from torchtitan_rl_ft.supervisor.exits import DRAIN_NOTE
 from torchtitan_rl_ft.supervisor.role_spec import RoleSpec, interpreter_env
 from torchtitan_rl_ft.task.plugins.sources import Sources
 from torchtitan_rl_ft.weights.initial import check_tied_head
 
-LOCK_FILE = ".supervisor.lock"
-LOCK_RETRY_S = 0.2
 UPGRADE_WAIT_S = 60.0
-
-LOST_LOCK_WAIT_S = 600.0
-"""A file server drops the locks of a lost host after a lease, on NFSv4 typically 90 s."""
-
-
-@contextmanager
-def exclusive(folder: RunFolder, *, wait: bool = False) -> Generator[None]:
-    """Lock the run folder for one supervisor. Raises ConfigError if another one holds it, or if
-    its file system has no locks. With `wait`, a lock of another host gets time to expire."""
-    folder.create()
-    fd = os.open(folder.path / LOCK_FILE, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
-    try:
-        with _lock_errors(folder):
-            _lock(fd, folder, wait)
-        with suppress(OSError):  # only for a job that finds the folder locked
-            os.ftruncate(fd, 0)
-            os.write(fd, socket.gethostname().encode())
-            os.fsync(fd)
-        yield
-    finally:
-        os.close(fd)
-
-
-def require_unlocked(folder: RunFolder) -> None:
-    """Raise the error with which `exclusive` would fail now, without creating anything."""
-    path = folder.path / LOCK_FILE
-    # Before the first start, the nearest directory shows whether the file system has locks.
-    existing = next(each for each in (path, *path.parents) if os.path.exists(each))
-    if existing != path and not os.access(existing, os.R_OK):
-        return
-    fd = os.open(existing, os.O_RDONLY | os.O_NONBLOCK)
-    try:
-        with _lock_errors(folder):
-            if not files.lock(fd, shared=True) and existing == path:
-                raise ConfigError(_held(folder, _other_host(fd)))
-    finally:
-        os.close(fd)
-
-
-@contextmanager
-def _lock_errors(folder: RunFolder) -> Generator[None]:
-    try:
-        yield
-    except OSError as e:
-        if e.errno not in NO_LOCKS:
-            raise
-        raise ConfigError(without_locks(folder.path, e.strerror)) from None
-
-
-def _lock(fd: int, folder: RunFolder, wait: bool) -> None:
-    if _acquire(fd, LOCK_RETRY_S):  # `status` and `check` hold the lock for a moment to test it
-        return
-    if (host := _other_host(fd)) and wait:
-        say(f"waiting up to {LOST_LOCK_WAIT_S:g} s for host {host} to release {folder.path}")
-        if _acquire(fd, LOST_LOCK_WAIT_S):
-            return
-    # Without `wait`, the job would not resume the run that it then finds.
-    may_pass = wait and (host or _is_ending(folder))
-    raise ConfigError(transient_if(may_pass, _held(folder, host)))
-
-
-def _is_ending(folder: RunFolder) -> bool:
-    """Whether the supervisor on this host has been told to exit, or waits for its last upload."""
-    signs = (folder.path / name for name in ("exit.json", DRAIN_NOTE))
-    with suppress(OSError):
-        locked_s = (folder.path / LOCK_FILE).stat().st_mtime
-        recent = (s for s in (*signs, folder.uploading) if s.exists())
-        return any(sign.stat().st_mtime >= locked_s for sign in recent)
-    return False
-
-
-def _other_host(fd: int) -> str:
-    """The host that holds the lock. Empty if it is this one, or unknown."""
-    host = os.pread(fd, 255, 0).decode(errors="replace")
-    return "" if host == socket.gethostname() else host
-
-
-def _held(folder: RunFolder, host: str) -> str:
-    problem = (
-        f"another `torchtitan run` is running in {folder.path}: wait for it, or set "
-        "job.dump_folder to another folder"
-    )
-    if host:
-        problem += (
-            f". It runs on {host}; if that host is lost, wait until its lock expires, or see "
-            "docs/reference/schedulers.md#the-lock-of-a-lost-head"
-        )
-    return problem
-
-
-def _acquire(fd: int, limit_s: float) -> bool:
-    end_s = time.monotonic() + limit_s
-    while not files.lock(fd):
-        if time.monotonic() >= end_s:
-            return False
-        time.sleep(LOCK_RETRY_S)
-    return True
 
 
 def decide_start(resolved: Resolved, *, session_lost: bool = False) -> start_state.JobStart:
@@ -265,9 +165,7 @@ def _upgrade_among_roles(folder: RunFolder) -> None:
     """Roles that are started by hand hold no lock, and may start at the same time."""
     if not is_due(folder):
         return
-    with open(folder.path / LOCK_FILE, "a+b") as lock, _lock_errors(folder):
-        if not _acquire(lock.fileno(), UPGRADE_WAIT_S):
-            raise ConfigError(_held(folder, _other_host(lock.fileno())))
+    with briefly(folder, UPGRADE_WAIT_S):
         upgrade(folder)
 
 

@@ -45,7 +45,7 @@ def require_head(folder: RunFolder, command: str) -> None:
 
 
 def _is_locked(folder: RunFolder) -> bool:
-    """See `job.setup.exclusive`."""
+    """See `job.run_lock.exclusive`."""
     try:
         with open(folder.path / ".supervisor.lock", "rb") as file:
             return not files.lock(file, shared=True)

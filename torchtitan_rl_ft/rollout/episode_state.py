@@ -9,24 +9,23 @@ An agent's observation names the row that it and the next reply belong to, and c
 
 from __future__ import annotations
 
-import contextlib
 import functools
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
-import msgspec
 from msgspec import Struct
 
 from torchtitan_rl_ft.config.sections import Sections
-from torchtitan_rl_ft.journal.samples import NOT_SAMPLED, Column, Ids, Sample, encode
+from torchtitan_rl_ft.journal.samples import NOT_SAMPLED, Column, Ids, Sample
 from torchtitan_rl_ft.rollout.episode import Row
+from torchtitan_rl_ft.rollout.episode_end import End
+from torchtitan_rl_ft.rollout.episode_end import abandoning as abandoning
 from torchtitan_rl_ft.rollout.serving_client import row_label
 from torchtitan_rl_ft.rollout.transcript import Outcome, Transcript
 from torchtitan_rl_ft.task.data.dialogue import ChatFormat, Dialogue
 from torchtitan_rl_ft.task.environments.asking import END, Ask, Cue
 from torchtitan_rl_ft.task.environments.protocol import Message, Tool
 from torchtitan_rl_ft.task.plugins.protocols import Prompt
-from torchtitan_rl_ft.task.rewards.scores import Score
 
 
 class EpisodeStart(Struct, tag=True, omit_defaults=True):
@@ -78,24 +77,7 @@ class EpisodeRecovery(Struct, tag=True):
     took_s: float
 
 
-class End(Struct, tag=True):
-    outcome: Outcome
-    error: str = ""
-    took_s: float = 0.0
-    reward: float | None = None
-    scores: dict[str, Score] = {}
-    """Of the rewards that ran beside the environment, by spec."""
-
-
 Record = EpisodeStart | Reply | Observation | EpisodeRecovery | End
-
-
-def abandoning(last_record: bytes) -> bytes | None:
-    """The record that ends an episode whose snapshot a download drops. None if it has ended."""
-    with contextlib.suppress(msgspec.DecodeError):  # another kind of record
-        msgspec.json.decode(last_record, type=End)
-        return None
-    return encode(End("abandoned", "its snapshot was not taken from the mirror"))
 
 
 @dataclass

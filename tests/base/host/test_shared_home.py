@@ -19,6 +19,7 @@ from torchtitan_rl_ft.base.run_folder import ProcessId, RunFolder, state_home
 from torchtitan_rl_ft.base.session_folder import ServingAt, SessionFolder, SessionRecord
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import resolve
+from torchtitan_rl_ft.job import run_lock
 from torchtitan_rl_ft.job import setup as job
 from torchtitan_rl_ft.job.preflight.findings import warning
 from torchtitan_rl_ft.job.preflight.rows.run_folder import writable
@@ -72,7 +73,7 @@ def old_head(tmp_path, monkeypatch):
     with contextlib.ExitStack() as held:
         with monkeypatch.context() as there:
             there.setattr(socket, "gethostname", lambda: "old-head")
-            held.enter_context(job.exclusive(RunFolder(tmp_path)))
+            held.enter_context(run_lock.exclusive(RunFolder(tmp_path)))
         yield held
 
 
@@ -85,13 +86,13 @@ def clock(monkeypatch):
         clock.tick(clock.now_s)
 
     clock = SimpleNamespace(now_s=0.0, tick=id, sleep=sleep, monotonic=lambda: clock.now_s)
-    monkeypatch.setattr(job, "time", clock)
+    monkeypatch.setattr(run_lock, "time", clock)
     return clock
 
 
 def test_a_resume_goes_on_when_the_lock_expires(tmp_path, old_head, clock, capsys):
     clock.tick = lambda now_s: now_s > 90 and old_head.close()
-    with job.exclusive(RunFolder(tmp_path), wait=True):
+    with run_lock.exclusive(RunFolder(tmp_path), wait=True):
         assert 90 < clock.now_s < 91
     assert capsys.readouterr().err.count("waiting up to 600 s for host old-head") == 1
 
@@ -106,7 +107,11 @@ def test_only_a_resume_waits_and_not_forever(tmp_path, old_head, clock, auto_con
 
 def test_nobody_waits_for_a_job_on_the_same_host(tmp_path, clock):
     folder = RunFolder(tmp_path)
-    with job.exclusive(folder), pytest.raises(ConfigError), job.exclusive(folder, wait=True):
+    with (
+        run_lock.exclusive(folder),
+        pytest.raises(ConfigError),
+        run_lock.exclusive(folder, wait=True),
+    ):
         pass
     assert clock.now_s < 1
 

@@ -7,13 +7,15 @@ import json
 import ssl
 import threading
 from collections.abc import Callable
-from typing import Any, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
-import httpx
 import msgspec
 
 from torchtitan_rl_ft.base.liveness import clock, epochs, progress, pulse
 from torchtitan_rl_ft.base.storage import pause
+
+if TYPE_CHECKING:
+    import httpx
 
 Answer = TypeVar("Answer", covariant=True)
 
@@ -52,6 +54,8 @@ class RoleClient:
     """
 
     def __init__(self, name: str, find_url: Any, token: str, retry_delay_s: float = 0.2) -> None:
+        import httpx  # it is slow to import, and many users of this module never make a client
+
         self._name = name
         self._find_url = find_url
         self._retry_delay_s = retry_delay_s
@@ -59,6 +63,7 @@ class RoleClient:
         # Roles talk plain HTTP. The default context would load every CA certificate first.
         trusts_nobody = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         self._http = httpx.Client(headers=headers, trust_env=False, verify=trusts_nobody)
+        self._transport_error = httpx.TransportError
 
     def get(self, path: str, *, deadline_s: float, **params: Any) -> Any:
         return json.loads(self._request("GET", path, deadline_s, params=params))
@@ -88,7 +93,7 @@ class RoleClient:
         path: str,
         deadline_s: float,
         *,
-        read: Callable[[httpx.Response], Any] = httpx.Response.read,
+        read: Callable[[httpx.Response], Any] = lambda response: response.read(),
         **kwargs: Any,
     ) -> Any:
         """Retry until the role responds or `deadline_s` has passed.
@@ -108,7 +113,7 @@ class RoleClient:
                         if response.is_success:
                             return read(response)
                         response.read()
-                except httpx.TransportError as e:
+                except self._transport_error as e:
                     last = f"{type(e).__name__}: {e}"
                 else:
                     raise RoleRefused(response.status_code, _message(response))

@@ -12,7 +12,7 @@ from torchtitan_rl_ft.base.host.unread_output import ignore_broken_pipe
 from torchtitan_rl_ft.base.run_folder import RunFolder
 from torchtitan_rl_ft.config.derived.mirror import KEY, normalized
 from torchtitan_rl_ft.config.errors import ConfigError
-from torchtitan_rl_ft.job import setup
+from torchtitan_rl_ft.job import run_lock
 from torchtitan_rl_ft.job.mirror import lasting
 from torchtitan_rl_ft.job.mirror.download import Download, newest_whole, staging_folder
 from torchtitan_rl_ft.job.mirror.manifest import Manifest
@@ -34,7 +34,7 @@ def main(mirror: str, run: RunFolder, step: int | None) -> int:
                 f"the mirror {url} has no checkpoint of step {step}. Possible steps: {steps}"
             )
         back = None if step is None else older.get(step)
-        with setup.exclusive(run):
+        with run_lock.exclusive(run):
             _require_unused(run)
             Download.without_job(store, held, run, back).run()
         command = ["torchtitan", "run", "--run-folder", str(run.path)]
@@ -62,5 +62,5 @@ def _require_unused(run: RunFolder) -> None:
     if file := next(filter(Path.is_file, (run.path, *run.path.parents)), None):
         raise ConfigError(f"{file} is not a directory: name a new or empty folder")
     is_unfinished = staging_folder(run).path.exists() and not run.journal.exists()
-    if run.path.exists() and set(os.listdir(run.path)) - {setup.LOCK_FILE} and not is_unfinished:
+    if run.path.exists() and set(os.listdir(run.path)) - {run_lock.LOCK_FILE} and not is_unfinished:
         raise ConfigError(f"{run.path} is not empty: name a new or empty folder")

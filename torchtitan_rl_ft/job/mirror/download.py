@@ -60,7 +60,7 @@ from torchtitan_rl_ft.journal.checkpoints import finder, mark_downloaded
 from torchtitan_rl_ft.journal.errors import JournalError
 from torchtitan_rl_ft.journal.protocol import CheckpointRef
 from torchtitan_rl_ft.reports.liveness import SUPERVISOR
-from torchtitan_rl_ft.rollout.episode_state import abandoning
+from torchtitan_rl_ft.rollout.episode_end import abandoning
 from torchtitan_rl_ft.serving.policy.versions import VersionStore
 
 REPORT_EVERY_S = 30.0

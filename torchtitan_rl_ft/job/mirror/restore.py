@@ -12,7 +12,7 @@ from torchtitan_rl_ft.config.derived import start_state
 from torchtitan_rl_ft.config.derived.mirror import KEY
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
-from torchtitan_rl_ft.job import setup
+from torchtitan_rl_ft.job import run_lock
 from torchtitan_rl_ft.job.mirror.capture import position
 from torchtitan_rl_ft.job.mirror.claim import Writer
 from torchtitan_rl_ft.job.mirror.download import Download, newest_whole
@@ -55,7 +55,7 @@ def continues_from(job: Resolved, held: Manifest) -> bool:
         )
     if _is_of(first, held):
         try:
-            setup.require_unlocked(first)
+            run_lock.require_unlocked(first)
         except ConfigError:
             raise ConfigError(
                 f"the mirror {url} belongs to the job that is running in {first.path}: end that "

@@ -18,7 +18,7 @@ from torchtitan_rl_ft.config.markers import COMMAND, PLUGIN
 from torchtitan_rl_ft.config.schema.keys import load_schema
 from torchtitan_rl_ft.reports.outline import WITHHELD, outlined, withheld
 from torchtitan_rl_ft.reports.redaction import Redactor
-from torchtitan_rl_ft.rollout.episode_state import End
+from torchtitan_rl_ft.rollout.episode_end import End
 
 _DETAIL = re.compile(
     rb'\{"wall_s":[^{]*?"kind":"(?:%s)"' % "|".join(sorted(GROUP_DETAILS | DETAILS)).encode()

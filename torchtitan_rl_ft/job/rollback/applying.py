@@ -27,7 +27,7 @@ from torchtitan_rl_ft.base.storage.board import Board
 from torchtitan_rl_ft.config.derived import homes
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
-from torchtitan_rl_ft.job import setup
+from torchtitan_rl_ft.job import run_lock
 from torchtitan_rl_ft.job.mirror.lineage import note_rollback
 from torchtitan_rl_ft.job.mirror.manifest import Rollback
 from torchtitan_rl_ft.job.rollback import later_files
@@ -63,11 +63,11 @@ def stopped(folder: RunFolder, *, to_write: bool) -> Generator[None]:
         return ConfigError(f"{what} is running in {folder.path}: {remedy}")
 
     with contextlib.ExitStack() as stack:
-        path = folder.path / setup.LOCK_FILE
+        path = folder.path / run_lock.LOCK_FILE
         if to_write or path.exists():
             lock = stack.enter_context(open(path, "a+b" if to_write else "rb"))
             if not files.lock(lock, shared=not to_write):
-                time.sleep(setup.LOCK_RETRY_S)  # `status` holds it for a moment
+                time.sleep(run_lock.LOCK_RETRY_S)  # `status` holds it for a moment
             if not files.lock(lock, shared=not to_write):
                 host = os.pread(lock.fileno(), 255, 0).decode(errors="replace")
                 raise running(f"a job{f' on {host}' * bool(host)}, or another rollback,")
