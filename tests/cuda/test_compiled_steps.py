@@ -7,7 +7,7 @@ each kernel for the GPU's architecture, and refuses one that needs too much shar
 from dataclasses import replace
 
 import pytest
-from null_gpu.trace import Case, trace
+from null_gpu.trace import Case, tracer
 
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(900)]
 
@@ -23,11 +23,11 @@ REPLAY = "--rl.updates_per_batch=2 --rl.routing_replay=true"
 SCALES = (1, 0.001, 0.04, 0.11, 0.3, 0.8)
 
 
-@pytest.fixture(autouse=True)
-def without_cached_graphs(monkeypatch):
-    """Their keys do not cover our patches of Inductor. Triton's cache stays."""
-    monkeypatch.setenv("TORCHINDUCTOR_FX_GRAPH_CACHE", "0")
-    monkeypatch.setenv("TORCHINDUCTOR_AUTOGRAD_CACHE", "0")
+@pytest.fixture(scope="module")
+def trace():
+    """The keys of cached graphs do not cover our patches of Inductor. Triton's cache stays."""
+    with tracer(TORCHINDUCTOR_FX_GRAPH_CACHE="0", TORCHINDUCTOR_AUTOGRAD_CACHE="0") as trace:
+        yield trace
 
 
 def varied(text, **options):
@@ -55,7 +55,7 @@ def peaks(found):
     ],
     ids=["lora", "selective"],
 )
-def test_attention_compiles_once_and_allocates_what_its_stand_in_does(case, graphs):
+def test_attention_compiles_once_and_allocates_what_its_stand_in_does(trace, case, graphs):
     real, cheap = trace([case, replace(case, compiled=False)])
     assert_compiled_once(real, graphs)
     assert real.row_synchronizations == 0
@@ -76,5 +76,5 @@ def test_attention_compiles_once_and_allocates_what_its_stand_in_does(case, grap
     ],
     ids=["full", "lora", "reference", "moe", "replay", "qwen3.5", "deterministic"],
 )
-def test_layers_and_losses_compile_once(case, graphs):
+def test_layers_and_losses_compile_once(trace, case, graphs):
     assert_compiled_once(*trace([case]), graphs)

@@ -1,7 +1,7 @@
 """On a GPU, short samples fill their micro-batches, which run without a synchronization."""
 
 import pytest
-from null_gpu.trace import Case, trace
+from null_gpu.trace import Case
 
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(300)]
 
@@ -11,7 +11,7 @@ MOE = "qwen3-30b-a3b:2 64 80 configs/qwen3_30b_a3b_math.toml --rl.updates_per_ba
 WRAPPED_MOE = "glm-4.7-flash:3 64 80 configs/glm_4_7_flash_math.toml --rl.updates_per_batch=1"
 
 
-def test_short_samples_fill_the_rows_of_the_recipes(tmp_path):
+def test_short_samples_fill_the_rows_of_the_recipes(trace, tmp_path):
     texts = [
         "smollm2-135m:2 1 24 configs/smollm2_135m.toml",
         "qwen3-0.6b:2 1 24 configs/qwen3_gsm8k_1gpu.toml",
@@ -26,7 +26,7 @@ def test_short_samples_fill_the_rows_of_the_recipes(tmp_path):
         assert found.row_synchronizations == 0
 
 
-def test_only_the_exchange_of_experts_synchronizes():
+def test_only_the_exchange_of_experts_synchronizes(trace):
     expected = {
         f"{LORA} --rl.loss=gspo --rl.kl_coef=0.01 --rl.entropy_coef=0.01": 0,
         f"{SHARDED} --parallelism.context_parallel_degree=2": 0,

@@ -2,7 +2,7 @@
 
 import pytest
 from null_gpu import peaks
-from null_gpu.trace import GUIDE, Case, estimate, trace
+from null_gpu.trace import GUIDE, Case, estimate
 
 from torchtitan_rl_ft import cli
 from torchtitan_rl_ft.config.planning.trainer_options import stored_dtype
@@ -33,8 +33,8 @@ def test_each_estimate_is_just_above_the_stored_peak(tmp_path, slow):
 @pytest.mark.extended
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("part", range(PARTS))
-def test_the_stored_peaks_are_those_of_this_trainer(tmp_path, part):
-    found = peaks.traced(list(STORED)[part::PARTS])
+def test_the_stored_peaks_are_those_of_this_trainer(trace, tmp_path, part):
+    found = peaks.traced(list(STORED)[part::PARTS], trace)
     assert misses(found, tmp_path) == {}
     wanted = pytest.approx({text: STORED[text] for text in found}, rel=0.03)
     assert found == wanted, "run python -m null_gpu.peaks --all"
@@ -47,7 +47,7 @@ def test_the_planner_accepts_lora_on_one_small_gpu(tmp_path, text):
 
 @pytest.mark.extended
 @pytest.mark.timeout(600)
-def test_lora_trains_within_one_small_gpu():
+def test_lora_trains_within_one_small_gpu(trace):
     cases = [Case(text, limited=True, sm=89, steps=3, shortest=0.3) for text in SMALL_GPUS]
     for found in trace(cases, workers=2):
         assert not found.error and not found.cache_flushes
@@ -95,7 +95,7 @@ def test_a_layout_that_nearly_fits_is_tried_with_a_warning(tmp_path, capsys, gib
 
 @pytest.mark.extended
 @pytest.mark.timeout(600)
-def test_a_job_that_barely_fits_trains_at_its_planned_size():
+def test_a_job_that_barely_fits_trains_at_its_planned_size(trace):
     for found in trace([Case(text, limited=True, steps=3, shortest=0.5) for text in TIGHT]):
         assert not found.error and found.estimated > found.case.gpu_bytes
         assert not [event for event in found.events if event.kind in ("fault", "warn")]

@@ -3,7 +3,6 @@
 import json
 
 import pytest
-from null_gpu.trace import trace
 
 from benchmarks import ROOT
 from benchmarks.gpu_traces import CASES, COUNTERS, IMAGES, RECIPES, aims_of, figures_of
@@ -31,7 +30,7 @@ def test_every_gpu_recipe_has_a_stored_trace_that_meets_the_aims():
     [pytest.param(IN_CI, marks=pytest.mark.ci), OTHERS, LARGE, WRAPPED],
     ids=["common", "others", "large", "wrapped"],
 )
-def test_a_rank_fits_its_estimate_and_makes_the_stored_calls(names):
+def test_a_rank_fits_its_estimate_and_makes_the_stored_calls(trace, names):
     for name, found in zip(names, trace([CASES[name] for name in names]), strict=True):
         figures = figures_of(found)
         assert found.traced <= found.estimated <= 1.1 * found.traced, name

@@ -25,7 +25,7 @@ def case_of(text):
     return Case(text if ".toml" in text else f"{text} {MANUAL}")
 
 
-def traced(texts):
+def traced(texts, trace=trace):
     peaks = {}
     for text, found in zip(texts, trace(list(map(case_of, texts)), workers=2), strict=True):
         assert not found.error, f"{text}: {found.error}"

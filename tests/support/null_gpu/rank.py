@@ -1,5 +1,6 @@
 """The process behind trace.py: rank 0 of a job's first group, with the real loop and ledger."""
 
+import contextlib
 import dataclasses
 import faulthandler
 import gc
@@ -9,7 +10,7 @@ import pickle
 import sys
 import traceback
 import warnings
-from pathlib import Path
+from multiprocessing.connection import Connection
 
 import numpy as np
 import torch
@@ -188,13 +189,9 @@ def run(found, folder):
         raise AssertionError("the loop has ended early")
 
 
-def main(folder, workers):
-    faulthandler.enable()
-    logging.disable(logging.WARNING)
-    warnings.simplefilter("ignore")
-    gc.freeze()
+def run_each(folder, cases, workers):
     running = 0
-    for i, case in enumerate(pickle.loads((folder / "cases").read_bytes())):
+    for i, case in enumerate(cases):
         result = folder / f"{i}.trace"
         result.write_bytes(pickle.dumps(Trace(case, error="the process has crashed")))
         if not os.fork():
@@ -214,5 +211,17 @@ def main(folder, workers):
         os.wait()
 
 
+def main(caller):
+    faulthandler.enable()
+    logging.disable(logging.WARNING)
+    warnings.simplefilter("ignore")
+    gc.freeze()
+    with contextlib.suppress(EOFError):
+        while True:
+            folder, cases, workers = caller.recv()
+            run_each(folder, cases, workers)
+            caller.send(folder)
+
+
 if __name__ == "__main__":
-    main(Path(sys.argv[1]), int(sys.argv[2]))
+    main(Connection(int(sys.argv[1])))

@@ -7,8 +7,12 @@ rank.py runs the real loop, and stand_ins.py has all that it replaces.
 """
 
 import argparse
+import contextlib
+import functools
+import multiprocessing
 import os
 import pickle
+import signal
 import subprocess
 import sys
 import tempfile
@@ -115,20 +119,41 @@ class Trace:
         return sum(getattr(span.counts, counter) for span in last)
 
 
-def trace(cases, workers=1):
-    """The trace of each case. One process imports the libraries, and forks for each."""
-    env = with_defaults(os.environ | library.environment())
+@contextlib.contextmanager
+def tracer(**variables):
+    """Gives a function like `trace`. One process, with these environment variables, imports the
+    libraries, and forks for each case of each call."""
+    env = with_defaults(os.environ | library.environment() | variables)
     env |= {ON_GPUS_ENV: "1", "PYTORCH_NVML_BASED_CUDA_CHECK": "1", "CUDA_VISIBLE_DEVICES": "0,1"}
     # transformers computes Gemma 4's rotary embeddings in the order of a set. The order of those
     # allocations changes the reserved memory by up to 3 %.
     env["PYTHONHASHSEED"] = "0"
     tests = Path(__file__).parents[2]
     env["PYTHONPATH"] = f"{tests.parent}:{tests}/support:{tests}/fakes"
+    ours, theirs = multiprocessing.Pipe()
+    with theirs:
+        command = [sys.executable, "-m", "null_gpu.rank", str(theirs.fileno())]
+        server = subprocess.Popen(command, env=env, pass_fds=[theirs.fileno()], process_group=0)
+    try:
+        with ours:
+            yield functools.partial(_trace_in, ours)
+    finally:
+        os.killpg(server.pid, signal.SIGKILL)
+        server.wait()
+
+
+def _trace_in(server, cases, workers=1):
     with tempfile.TemporaryDirectory() as folder:
-        Path(folder, "cases").write_bytes(pickle.dumps(cases))
-        command = [sys.executable, "-m", "null_gpu.rank", folder, str(workers)]
-        subprocess.run(command, env=env, check=True)
+        server.send((Path(folder), cases, workers))
+        while server.recv() != Path(folder):  # the end of a call that was interrupted
+            pass
         return [pickle.loads(Path(folder, f"{i}.trace").read_bytes()) for i in range(len(cases))]
+
+
+def trace(cases, workers=1):
+    """The trace of each case."""
+    with tracer() as trace_cases:
+        return trace_cases(cases, workers)
 
 
 def describe(found):
