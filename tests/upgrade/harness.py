@@ -180,10 +180,12 @@ class Workspace:
         return json.loads(self.output(*words, "--json"))
 
     def start(self, *words, program=COMMAND):
+        """A job has local models and data, and HF_HUB_OFFLINE would make its start cold."""
+        env = {name: value for name, value in self.env.items() if name != "HF_HUB_OFFLINE"}
         with open(self.path / "job.log", "ab") as log:
             self.job = subprocess.Popen(
                 [*program, *(str(self.path if x == PLACEHOLDERS[0] else x) for x in words)],
-                env=self.env,
+                env=env,
                 cwd=self.path,
                 stdin=subprocess.DEVNULL,
                 stdout=log,
@@ -203,6 +205,12 @@ class Workspace:
         index = self.run / "inputs/job-1/objects/index.json"
         tag = sys.implementation.cache_tag
         return index.exists() and json.loads(index.read_text())["python"] == tag
+
+    def let_claim_expire(self):
+        """Under another Python a script is another experiment, whose uploads would wait two minutes
+        for the killed job's claim on the mirror."""
+        if self.release.script and not self.has_usable_objects():
+            (self.path / "mirror/mirror-writer.json").unlink()
 
     def wait_for(self, condition):
         """Poll `condition` while the job runs."""

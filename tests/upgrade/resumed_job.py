@@ -22,6 +22,7 @@ def resume(workspace):
     A script's run first resumes without the script, and at the end with it."""
     script = workspace.path / workspace.release.script
     is_scriptless = workspace.has_usable_objects()
+    workspace.let_claim_expire()
     if is_scriptless:
         script.rename(script.with_suffix(".away"))
         workspace.start("run", "--run-folder", "run")

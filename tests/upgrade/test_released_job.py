@@ -280,6 +280,7 @@ def test_the_script_resumes_its_killed_run_with_its_settings(tmp_path):
         # The release's note of a final export, as if an earlier job had completed the run.
         note = {"attempt": "ca239173f4baed1e", "step": 4, "reason": "9c743c305b0dfed2"}
         (workspace.run / ".final_export.json").write_text(json.dumps(note) + "\n")
+        workspace.let_claim_expire()
         workspace.start_job("--training.steps", 7)
         assert workspace.exit_code() == 0, workspace.log()
     for step in range(1, 8):
