@@ -4,6 +4,7 @@ import contextlib
 import dataclasses
 import faulthandler
 import gc
+import importlib
 import logging
 import os
 import pickle
@@ -26,6 +27,7 @@ from torchtitan_rl_ft.base.events.log import read_events
 from torchtitan_rl_ft.base.run_folder import LIGHTHOUSE_ENV, RUN_ENV, START_NUMBER_ENV
 from torchtitan_rl_ft.config.derived.model_folder import model_folder
 from torchtitan_rl_ft.config.planning.layout.summary import summary
+from torchtitan_rl_ft.config.schema.keys import load_schema
 from torchtitan_rl_ft.journal.records import SealedBatch
 from torchtitan_rl_ft.journal.store import NewGroup
 from torchtitan_rl_ft.models.platform.patching import patch
@@ -34,6 +36,9 @@ from torchtitan_rl_ft.trainer.step.phases import PhaseClock
 
 GPU = 1
 """Not 0, which a thread uses unless it is told otherwise."""
+
+LATE_IMPORTS = ("transformers.modeling_utils", "transformers.modeling_layers")
+"""What many forks would import again."""
 
 
 class Finished(BaseException):
@@ -215,6 +220,9 @@ def main(caller):
     faulthandler.enable()
     logging.disable(logging.WARNING)
     warnings.simplefilter("ignore")
+    for name in LATE_IMPORTS:
+        importlib.import_module(name)
+    load_schema()
     gc.freeze()
     with contextlib.suppress(EOFError):
         while True:
