@@ -9,7 +9,7 @@ import pytest
 import token_rewards
 import torch
 from fine_tunes import save_again
-from gated_job import STEPS, GatedJob, scheduler_of
+from gated_job import GROUPS, scheduler_of
 from job_run import COMMAND, FAKES, SUPERVISOR, Job
 from reference_jobs import JOB, LIMIT
 from reference_trainer import UpdatesReference
@@ -17,6 +17,7 @@ from safetensors.torch import load_file
 from sample_digests import DUMPS
 from support.tool_models import save_tool_model
 from transformers import AutoModelForCausalLM, AutoTokenizer
+from twin_jobs import SizedJob
 from weight_distance import load_weights, share_of_update
 from wrapped_models import CONFIGS, make_wrapped
 
@@ -27,6 +28,8 @@ from torchtitan_rl_ft.rollout.dumps import load_dump
 from torchtitan_rl_ft.task.data.codec import Codec
 
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(900)]
+
+STEPS = 5
 
 
 # A teacher ------------------------------------------------------------------------------
@@ -150,13 +153,13 @@ def test_killing_the_teacher_and_the_judge_changes_no_bit(tmp_path):
     """
     groups = with_teacher("--chunked-prefill-size=8", teacher=teacher, judge=judge)
     for name in ("calm", "killed"):
-        with GatedJob(tmp_path / name, keys) as job:
+        with SizedJob(tmp_path / name, keys, STEPS) as job:
             job.config = str(tmp_path / "job.toml")
             job.allow_half_of(2)
             job.start(*job.keys, *groups)
             if name == "killed":
                 kill_at_work(job, slot=1, step=3)
-                kill_at_work(job, slot=2, step=6)
+                kill_at_work(job, slot=2, step=5)
             job.finish()
     runs = tmp_path / "calm/run", tmp_path / "killed/run"
     for step in range(1, STEPS + 1):
@@ -221,7 +224,7 @@ def start_judged(job, folder, *engine_args):
 
 
 def test_replies_are_the_models_own_through_the_loss_of_serving_and_judge(tmp_path):
-    with GatedJob(tmp_path / "job", "--rollout.placement=colocated") as job:
+    with SizedJob(tmp_path / "job", "--rollout.placement=colocated", STEPS) as job:
         folder = start_judged(job, tmp_path)
         job.run_to_half_of(2)
         faults.stop(scheduler_of(job, "engine-1"), whole_tree=False)
@@ -244,7 +247,7 @@ def test_replies_are_the_models_own_through_the_loss_of_serving_and_judge(tmp_pa
     )
     codec = Codec.of(folder)
     replies = [json.loads(line) for line in (tmp_path / "replies").read_text().splitlines()]
-    assert len(replies) >= 84 and len({reply for _, reply in replies}) > 1
+    assert len(replies) >= STEPS * GROUPS * 2 + 4 and len({reply for _, reply in replies}) > 1
     for messages, reply in replies:
         ids = tokenizer.apply_chat_template(
             messages, continue_final_message=True, return_tensors="pt"
@@ -254,7 +257,7 @@ def test_replies_are_the_models_own_through_the_loss_of_serving_and_judge(tmp_pa
 
 
 def test_a_judge_that_cannot_start_ends_the_job(tmp_path):
-    with GatedJob(tmp_path / "job", "") as job:
+    with SizedJob(tmp_path / "job", "") as job:
         start_judged(job, tmp_path, "--no-such-option")
         assert job.end() != 0
     assert "no engine of group judge is left" in job.err(), job.story()

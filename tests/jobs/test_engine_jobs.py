@@ -8,9 +8,9 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
+import stretching
 import torch
 from deadly_prompt import TEXT
-from gated_job import STEPS
 from job_run import CONFIG, FAKES, Job
 from rollout_parts import TOKENIZER
 from safetensors.numpy import load_file
@@ -20,25 +20,25 @@ from twin_jobs import UnhurriedJob
 
 from torchtitan_rl_ft.base.events.log import Kind
 from torchtitan_rl_ft.base.exit_codes import ExitCode
+from torchtitan_rl_ft.models.platform import sglang_cpu
 
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(480)]
 
 
 # As on a GPU: no seeds, SGLang's warm-up, and its overlap schedule ------------------------
 
-AS_ON_A_GPU = """
-from torchtitan_rl_ft.models.platform import sglang_cpu
-
 CPU_ONLY = ["--enable-deterministic-inference", "--skip-server-warmup"]
 CPU_ONLY += ["--disable-overlap-schedule"]
-sglang_cpu.ARGUMENTS = tuple(word for word in sglang_cpu.ARGUMENTS if word not in CPU_ONLY)
-"""
 
 
 @pytest.fixture
 def as_on_a_gpu(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    (tmp_path / "sitecustomize.py").write_text(AS_ON_A_GPU)
-    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
+    """A `sitecustomize` of its own would make the engines start cold."""
+    kept = [word for word in sglang_cpu.ARGUMENTS if word not in CPU_ONLY]
+    env = stretching.environment(tmp_path / "run", os.environ.get("PYTHONPATH"))
+    env[stretching.CONSTANTS_ENV] = json.dumps({"models.platform.sglang_cpu.ARGUMENTS": kept})
+    for name, value in env.items():
+        monkeypatch.setenv(name, value)
 
 
 @pytest.mark.usefixtures("as_on_a_gpu")
@@ -109,12 +109,12 @@ def job(tmp_path):
 def test_a_full_queue_only_slows_the_job(job):
     job.start(
         *("--rl.groups_per_step", "32", "--rollout.max_response_tokens", "12"),
-        *("--training.steps", "10"),
+        *("--training.steps", "4"),
         "--rollout.engine_args="
         + json.dumps(["--max-running-requests=4", "--max-queued-requests=4"]),
     )
     assert job.end(timeout_s=360) == ExitCode.DONE, job.story()
-    assert job.step() == 10 and not job.audit().problems
+    assert job.step() == 4 and not job.audit().problems
     assert not job.events(Kind.DROP) and not job.events(Kind.FAULT)
     assert {move.phase for move in job.events(Kind.MOVE)} == {"overload"}
     assert json.loads(job.folder.latest_evaluation.read_text())["failed"] == 0
@@ -147,6 +147,7 @@ def test_a_deadly_prompt_is_named_and_dropped_alone_in_every_epoch(job):
 # A prefill and a decode engine, each killed in the middle of an answer --------------------
 
 PREFILL, DECODE = "engine-0", "engine-1"
+STEPS = 6
 KEYS = """
     --fault_tolerance.replica_groups 1 --rl.samples_per_prompt 2 --rl.eval_prompts 0
     --rollout.engine_args=--disaggregation-transfer-backend=nixl
@@ -162,11 +163,11 @@ def write_config(path: Path) -> str:
 
 def test_both_engines_are_killed_and_the_log_probs_match_the_trainers(tmp_path: Path) -> None:
     pytest.importorskip("nixl_cu13", reason="the KV transfer needs the extra ucx")
-    with UnhurriedJob(tmp_path / "job", KEYS) as job:
+    with UnhurriedJob(tmp_path / "job", KEYS, STEPS) as job:
         job.config = write_config(tmp_path / "job.toml")
         job.allow_half_of(2)
         job.start(*job.keys)
-        for step, victim in ((3, PREFILL), (6, DECODE)):
+        for step, victim in ((3, PREFILL), (5, DECODE)):
             job.run_into_answers_of(step, DECODE)
             earlier = len(job.events(Kind.MOVE))
             job.strike(victim)

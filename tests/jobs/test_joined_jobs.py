@@ -34,6 +34,7 @@ pytestmark = [
 
 CHECKOUT = Path(__file__).parents[2]
 UPLINK_PORT = 7700
+STEPS = 8
 
 
 class Machine:
@@ -155,8 +156,8 @@ def in_a_joined_answer(job, step):
 def test_workers_that_come_and_go_change_no_bit_of_the_weights(tmp_path, port, rent):
     keys = f"{layout(seed=0, groups=1, minimum=1)} --rl.samples_per_prompt 4 {NO_EVALUATION}"
     keys += " --rollout.stream_interval_tokens 4"
-    calm = run_calmly(tmp_path / "calm", keys)
-    with UnhurriedJob(tmp_path / "joined", f"{keys} {joinable(port)}") as job:
+    calm = run_calmly(tmp_path / "calm", keys, STEPS)
+    with UnhurriedJob(tmp_path / "joined", f"{keys} {joinable(port)}", STEPS) as job:
         job.allow_half_of(1)
         first = rent(job.start(*job.keys), "first")
         wait_for_install(job, after=0)
@@ -185,7 +186,7 @@ def test_workers_that_come_and_go_change_no_bit_of_the_weights(tmp_path, port, r
         job.finish()
         second.assert_left_with_the_job()
 
-    assert weight_difference(calm, job) == 0
+    assert weight_difference(calm, job, STEPS) == 0
     assert {install.data["proof"] for install in installs(job)} == {"exact"}
     assert len(job.events(Kind.FAULT, subject="joined-0")) == 3 and max(joined_gaps(job)) < 1e-4
     assert second.out.count("starting the engines") == 1 and "restarting" not in second.out

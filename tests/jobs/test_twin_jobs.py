@@ -53,7 +53,7 @@ def test_two_ranks(tmp_path):
 LONG_ANSWERS = """--rollout.top_k 3 --rollout.max_response_tokens 112 --rl.eval_prompts 0
     --rollout.health_check_timeout 100 --rollout.install_timeout_s 100
     --recovery.allowed_stall_s 100"""
-LATE, REPLACED = 2, 4
+LATE, REPLACED, LAST = 2, 4, 5
 
 
 def join_during(job, step, *, killed):
@@ -78,7 +78,7 @@ def join_during(job, step, *, killed):
 
 
 def test_a_late_engine_and_a_replacement_work_in_the_same_step_and_leave_no_trace(tmp_path):
-    with UnhurriedJob(tmp_path / "moved", LONG_ANSWERS) as job:
+    with UnhurriedJob(tmp_path / "moved", LONG_ANSWERS, LAST) as job:
         job.allow_half_of(1)
         job.start(*job.keys).wait_for_both_engines()
         job.wait_until_ready()
@@ -92,10 +92,10 @@ def test_a_late_engine_and_a_replacement_work_in_the_same_step_and_leave_no_trac
     assert rows[REPLACED]["engines/moved_samples"] and rows[REPLACED]["engines/reprefilled_tokens"]
     assert not any(row["groups/failures"] for row in rows.values())
 
-    alone = run_calmly(tmp_path / "alone", f"{LONG_ANSWERS} --rollout.engines 1")
+    alone = run_calmly(tmp_path / "alone", f"{LONG_ANSWERS} --rollout.engines 1", LAST)
     for name in "moved_samples", "reprefilled_tokens", "idle_fraction":
         assert {row[f"engines/{name}"] for row in alone.metrics()} == {0}
-    assert weight_difference(alone, job) == 0
+    assert weight_difference(alone, job, LAST) == 0
 
 
 # In a slow step, the replacement of a killed group takes its share back -------------------

@@ -1,6 +1,8 @@
 """Pairs of sync jobs with one seed. One is left alone, and the other meets faults. They must train
 on the same tokens and end with the same weights."""
 
+from unittest.mock import patch
+
 import stretching
 from gated_job import STEPS, GatedJob
 from job_run import SUPERVISOR
@@ -15,11 +17,21 @@ from torchtitan_rl_ft.job.chaos import faults
 EVALUATES, NO_EVALUATION = "--rl.eval_interval 2", "--rl.eval_prompts 0"
 
 
-class UnhurriedJob(GatedJob):
+class SizedJob(GatedJob):
+    def __init__(self, folder, keys, steps=STEPS):
+        super().__init__(folder, f"--training.steps {steps} {keys}")
+        self.steps = steps
+
+    def finish(self):
+        with patch("gated_job.STEPS", self.steps):
+            super().finish()
+
+
+class UnhurriedJob(SizedJob):
     """Its engines slow down while a test stops them in an answer, or a busy test could miss it."""
 
-    def __init__(self, folder, keys):
-        super().__init__(folder, keys)
+    def __init__(self, folder, keys, steps=STEPS):
+        super().__init__(folder, keys, steps)
         stretching.prepare(self)
 
     def slow_answers(self):
@@ -36,9 +48,9 @@ def layout(seed, groups, minimum):
     return f"{keys} --fault_tolerance.replica_groups {groups} --rl.samples_per_prompt {2 * groups}"
 
 
-def run_calmly(folder, keys):
-    with GatedJob(folder, keys) as calm:
-        calm.allow_half_of(STEPS)
+def run_calmly(folder, keys, steps=STEPS):
+    with SizedJob(folder, keys, steps) as calm:
+        calm.allow_half_of(steps)
         calm.start(*calm.keys).finish()
     return calm
 
