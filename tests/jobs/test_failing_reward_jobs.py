@@ -10,6 +10,7 @@ from collections import Counter
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
+import stretching
 from data_files import jsonl, write
 from job_run import COMMAND, SUPERVISOR, Job
 from local_service import Service as LocalService
@@ -17,10 +18,12 @@ from weight_distance import load_weights, share_of_update
 
 from torchtitan_rl_ft.base.events.log import Kind
 from torchtitan_rl_ft.base.host import process
-from torchtitan_rl_ft.task.plugins.retries import FAULT_S, RARE_S, SHORT_WAIT_S
+from torchtitan_rl_ft.task.plugins.retries import FAULT_S
 from torchtitan_rl_ft.weights.export.writer import read_record
 
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(480)]
+
+RETRIES = "task.plugins.retries"  # its limits have no keys
 
 
 # A wrong reward -------------------------------------------------------------------------
@@ -100,6 +103,7 @@ def job(tmp_path_factory):
     write(folder / "reward.py", REWARD)
     with Job(folder / "run") as job:
         job.config = str(write(folder / "job.toml", JOB))
+        stretching.prepare(job, {f"{RETRIES}.RARE_S": 3})
         assert job.start().end() == 0, job.story()
     return job
 
@@ -146,7 +150,8 @@ def test_the_eval_command_fails_unless_the_user_penalizes_the_error(job, tmp_pat
 
 # A sandbox or a judge that is away, or limits its rate ----------------------------------
 
-STEPS, EPISODES, AWAY_S = 3, 16, RARE_S + 10
+STEPS, EPISODES = 3, 16
+RARE_S, SHORT_WAIT_S = 10, FAULT_S + 10
 
 TASK = """
 import urllib.request
@@ -178,6 +183,12 @@ def grade(solution_str):
 def test_an_outage_and_a_rate_limit_cost_no_sample_and_repeat_no_finished_call(tmp_path):
     runs, grades, refused, lock = [], itertools.count(), Counter(), threading.Lock()
 
+    def is_away():
+        """It returns once the job has reported it, and has had the time to give up a sample."""
+        return len(runs) == EPISODES + 5 and (
+            time.monotonic() < runs[-1] + RARE_S + 10 or "fault: calls of" not in job.out()
+        )
+
     class Service(BaseHTTPRequestHandler):
         def do_GET(self):
             with lock:
@@ -185,7 +196,7 @@ def test_an_outage_and_a_rate_limit_cost_no_sample_and_repeat_no_finished_call(t
                     # Without a cap, every try of one sample can be the third request.
                     status = 200 if next(grades) % 3 or refused[self.path] == 3 else 429
                     refused[self.path] += status == 429
-                elif len(runs) == EPISODES + 5 and time.monotonic() < runs[-1] + AWAY_S:
+                elif is_away():
                     status = 503
                 else:
                     status = 200
@@ -196,6 +207,7 @@ def test_an_outage_and_a_rate_limit_cost_no_sample_and_repeat_no_finished_call(t
     with ThreadingHTTPServer(("127.0.0.1", 0), Service) as server, Job(tmp_path / "run") as job:
         (tmp_path / "task.py").write_text(f"URL = 'http://127.0.0.1:{server.server_port}'{TASK}")
         threading.Thread(target=server.serve_forever, daemon=True).start()
+        stretching.prepare(job, {f"{RETRIES}.RARE_S": RARE_S})
         try:
             job.start(
                 *("--environment.factory=task.py:Task", "--environment.recovery=abandon"),
@@ -257,6 +269,7 @@ def test_an_outage_of_a_judge_behind_curl_leaves_no_trace_in_the_weights(tmp_pat
         with Job(tmp_path / "calm") as calm:
             assert calm.start(*JUDGED_JOB).end(timeout_s=200) == 0, calm.story()
         with Job(tmp_path / "run") as job:
+            stretching.prepare(job, {f"{RETRIES}.SHORT_WAIT_S": SHORT_WAIT_S})
             fail_in_the_next_step_but_one()
             job.start(*JUDGED_JOB, "--environment.outage_timeout_s=5")
             assert job.end(timeout_s=200) == 1, job.story()
@@ -265,7 +278,7 @@ def test_an_outage_of_a_judge_behind_curl_leaves_no_trace_in_the_weights(tmp_pat
 
             fail_in_the_next_step_but_one()
             alerts = '--observability.on_event=["sh", "-c", "cat >> alerts.jsonl"]'
-            job.start(*JUDGED_JOB, alerts, "--recovery.batch_wait_timeout_s=60")
+            job.start(*JUDGED_JOB, alerts, "--recovery.batch_wait_timeout_s=45")
             job.wait_for(lambda: "fault: calls of rl.reward" in job.out(), "the fault", 200)
             assert "waiting for the calls of" in job.command("status", str(job.folder.path)).stdout
             process.kill(job.process_of("rollout"))
