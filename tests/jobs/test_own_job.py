@@ -11,6 +11,7 @@ from job_run import Job
 from kept_responses import trained_responses
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
+from torchtitan_rl_ft import cli
 from torchtitan_rl_ft.base.events.log import Kind
 from torchtitan_rl_ft.base.host import process
 
@@ -142,8 +143,7 @@ def test_transformers_repeats_the_evaluated_answers(job, name):
 
 
 def test_the_last_checkpoint_exports_to_the_same_model(job, tmp_path):
-    done = job.command("export", str(job.folder.path), "--step", "5", str(tmp_path / "out"))
-    assert done.returncode == 0, done.stderr
+    assert cli.main(["export", str(job.folder.path), "--step", "5", str(tmp_path / "out")]) == 0
     folders = (tmp_path / "out", job.folder.export)
     states = [AutoModelForCausalLM.from_pretrained(folder).state_dict() for folder in folders]
     torch.testing.assert_close(*states, rtol=0, atol=0)
