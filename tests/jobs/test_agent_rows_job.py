@@ -6,6 +6,7 @@ import json
 from collections import Counter
 
 import pytest
+import stretching
 import torch
 from calling_model import ASSISTANT, END
 from episode_job import GROUPS, SAMPLES, Episodes
@@ -153,21 +154,23 @@ def kill_among_sub_agents(job, step, delegating):
             assert faults.kill(ProcessId.of(pid))
         release()
     elif victim == "trainer-1":
-        release()
-        strike(job.folder.events, victim, "forward_backward", timeout_s=WAIT_S)
+        with stretching.stretched(job.folder.path, compute=1):
+            release()
+            strike(job.folder.events, victim, "forward_backward", timeout_s=WAIT_S)
     else:
         faults.stop(scheduler := scheduler_of(job), whole_tree=False)
         release()
         job.wait_for(all_wait_for_the_engine, "the next requests")
-        frozen = freeze_in_an_answer(job, scheduler)
+        with stretching.stretched(job.folder.path, generate=0.05):  # or a busy test could miss it
+            frozen = freeze_in_an_answer(job, scheduler)
         job.strike(victim)
         faults.resume(frozen)
 
 
-@pytest.mark.alone
 def test_kills_leave_no_trace(calm, tmp_path):
     reference = reference_for(calm)
     with Job(tmp_path / "run") as job:
+        stretching.prepare(job)
         episodes = agent_job(job)
         for i in range(len(KILLS) * GROUPS):
             (calls_of(job) / f"hold-{i}").touch()

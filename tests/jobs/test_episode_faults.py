@@ -8,6 +8,7 @@ from dataclasses import dataclass
 
 import numpy as np
 import pytest
+import stretching
 import torch
 from calling_model import AMOUNTS, ASSISTANT, END
 from episode_job import GAME, GROUPS, SAMPLES, TOOL, Episode, Episodes
@@ -64,6 +65,12 @@ def workers(job):
     return names.find(job.folder.path, names.TEMPLATE, names.IDLE, names.PLAYING, names.STEPPING)
 
 
+def freeze_in_a_reply(job, scheduler):
+    """The engine slows down meanwhile, or a busy test could miss all replies."""
+    with stretching.stretched(job.folder.path, generate=0.05):
+        return freeze_in_an_answer(job, scheduler)
+
+
 def kill_all_trainers(job):
     rewinds = len(job.events(Kind.SUPERSEDE))
     job.strike("trainer-0", "trainer-1")
@@ -85,7 +92,7 @@ def kill_in_flight(episodes, victim):
     faults.stop(scheduler, whole_tree=False)
     episodes.allow(hit.replying, BEFORE_THIRD_CALL)
     job.wait_for(lambda: {*map(episodes.observations, hit.replying)} == {2}, "journaled results")
-    frozen = freeze_in_an_answer(job, scheduler)
+    frozen = freeze_in_a_reply(job, scheduler)
     if victim == "worker":
         hit = Hit(hit.calling[:1], hit.replying[-1:])
         for episode in hit.calling + hit.replying:
@@ -108,6 +115,7 @@ def kill_in_flight(episodes, victim):
 
 def kill_everything(folder, keys):
     with Job(folder / "run") as job:
+        stretching.prepare(job)
         episodes = Episodes(job, KEYS | keys).start()
         hits = {victim: kill_in_flight(episodes, victim) for victim in KILLS}
         episodes.finish()
@@ -205,7 +213,6 @@ def test_the_reference_reproduces_the_weights_and_every_reply_token_has_its_logp
     assert replies == {1, 2, 3, 4} and set(calm.runs().values()) == {1}
 
 
-@pytest.mark.alone
 @pytest.mark.parametrize("recovery", [pytest.param("replay", marks=pytest.mark.ci), "resume"])
 def test_kills_repeat_only_the_promised_calls_and_leave_no_trace(calm, recovery, tmp_path):
     episodes, hits = kill_everything(tmp_path, GAME | {"environment.recovery": recovery})
@@ -317,13 +324,14 @@ def kill_in_a_reply(episodes, victim):
     faults.stop(scheduler := scheduler_of(job), whole_tree=False)
     episodes.allow(held)
     job.wait_for(lambda: {*map(episodes.observations, held)} == {2}, "journaled results")
-    frozen = freeze_in_an_answer(job, scheduler)
+    frozen = freeze_in_a_reply(job, scheduler)
     job.strike(victim)
     faults.resume(frozen)
 
 
 def run_with_stops(folder, *victims):
     with Job(folder / "run") as job:
+        stretching.prepare(job)
         episodes = Episodes(job, GAME | STOP_KEYS)
         file = episodes.model / "tokenizer.json"
         file.write_text(file.read_text().replace('"9"', f'"{THOUGHT}"'))
@@ -344,7 +352,6 @@ def reply_texts(folder):
             yield from re.findall("<assistant>(.*?)(?:<eos>|$)", text)
 
 
-@pytest.mark.alone
 def test_kills_change_no_reply_that_a_stop_string_ends(tmp_path):
     disturbed = run_with_stops(tmp_path / "killed", "engine-0", "rollout")
     texts = [reply.replace(THOUGHT, "~") for reply in reply_texts(tmp_path / "killed")]

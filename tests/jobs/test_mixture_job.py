@@ -8,7 +8,7 @@ from job_run import WAIT_S, Job
 from kept_responses import trained_responses
 from weight_distance import load_weights, share_of_update
 
-pytestmark = [pytest.mark.extended, pytest.mark.alone, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(900)]
 
 STEPS = 6
 REWARDS = """

@@ -2,21 +2,21 @@
 whole job. They must train on the same tokens and end with the same weights."""
 
 import pytest
-from gated_job import GatedJob
 from twin_jobs import (
     EVALUATES,
     NO_EVALUATION,
+    UnhurriedJob,
     layout,
     run_calmly,
     trace_of_kills,
 )
 
-pytestmark = [pytest.mark.alone, pytest.mark.timeout(480)]
+pytestmark = pytest.mark.timeout(480)
 
 
 def test_kills_saves_and_evaluation_change_no_token_and_no_bit_of_the_weights(tmp_path):
     keys = layout(seed=0, groups=2, minimum=1)
     saves_by_time = f"{NO_EVALUATION} --recovery.checkpoint_interval_in_mins 1e-6"
     calm = run_calmly(tmp_path / "calm", f"{keys} {saves_by_time}")
-    killed = GatedJob(tmp_path / "killed", f"{keys} {EVALUATES}")
+    killed = UnhurriedJob(tmp_path / "killed", f"{keys} {EVALUATES}")
     assert trace_of_kills(calm, killed, groups=2, minimum=1) == 0
