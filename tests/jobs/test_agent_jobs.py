@@ -33,8 +33,17 @@ def kill_one_worker():
         pathlib.Path(__file__).with_name("killed").touch(exist_ok=False)
         os.kill(os.getpid(), signal.SIGKILL)
 
+async def length(trace):
+    kill_one_worker()
+    return len(trace.last_reply)
+"""
+
+# The client imports its resources at their first use, which would be in every worker.
+OPENAI = """
+import openai.resources
+from mine import kill_one_worker
+
 def play(base_url, api_key, model, seed):
-    import openai
     chat = openai.OpenAI(base_url=base_url, api_key=api_key).chat.completions
     messages = [{"role": "user", "content": str(seed % 100)}]
     tools = [{"type": "function", "function": {"name": "add", "parameters": {}}}]
@@ -47,10 +56,6 @@ def play(base_url, api_key, model, seed):
         messages.append(reply)
         for call in reply.tool_calls:
             messages.append({"role": "tool", "tool_call_id": call.id, "content": "7"})
-
-async def length(trace):
-    kill_one_worker()
-    return len(trace.last_reply)
 """
 
 SKYRL = """
@@ -83,8 +88,9 @@ def replayed_turns(job, keys):
 
 @pytest.mark.ci
 def test_an_openai_agent(tmp_path):
+    (tmp_path / "chatting.py").write_text(OPENAI)
     with Job(tmp_path / "run") as job:
-        assert replayed_turns(job, {"environment.agent": "mine.py:play"}) == 1
+        assert replayed_turns(job, {"environment.agent": "chatting.py:play"}) == 1
 
 
 def test_a_verifiers_environment(tmp_path):
@@ -139,8 +145,11 @@ PENS = call_text("count", item="pens")
 
 
 def framework_job(job, framework, agents, calls):
+    job.import_from(FAKES / "frameworks")
+    source = f"import openai.resources\nfrom {framework} import play"  # as in OPENAI
+    (job.folder.path.parent / "framed.py").write_text(source)
     keys = {
-        "environment.agent": f"{FAKES}/frameworks/{framework}.py:play",
+        "environment.agent": "framed.py:play",
         "environment.python": agent_frameworks(),
         "environment.options": json.dumps({"names": agents}),
         "environment.max_turns": 6,
