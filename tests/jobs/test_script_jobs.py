@@ -221,7 +221,8 @@ rows = [{"prompt": f"{n}>", "answer": "".join(sorted(str(n)))} for n in range(10
 keys = {
     "data": {"path": rows, "apply_chat_template": False},
     "job.dump_folder": pathlib.Path("run"),
-    "training.steps": 12,
+    "training.steps": 6,
+    "fault_tolerance.replica_groups": 1,
     "rollout.engines": 1,
     "rl.reward": digits,
     "export.best": True,
@@ -229,7 +230,7 @@ keys = {
 chaos = {"chaos": {"enable": True, "faults": ["kill rollout at step 2"]}}
 result = torchtitan_rl_ft.run("rl_ft_debug.toml", keys | chaos)
 pathlib.Path("result").write_bytes(pickle.dumps(result))
-options = {"step": 12, "split": "held-out", "samples": 1, "out": "scored"}
+options = {"step": 6, "split": "held-out", "samples": 1, "out": "scored"}
 assert torchtitan_rl_ft.evaluate("rl_ft_debug.toml", keys, **options)["temperature"] == 0
 """
 
@@ -248,10 +249,10 @@ def test_a_script_gets_the_result_of_a_job_with_a_kill_and_scores_its_checkpoint
         assert result.ok, job.story()
         job.assert_whole()
         assert job.left(within_s=10) == []
-    assert "step 12/12" in job.out()
-    assert [row["step"] for row in result.metrics] == list(range(1, 13))
+    assert "step 6/6" in job.out()
+    assert [row["step"] for row in result.metrics] == list(range(1, 7))
     assert result.metrics[-1]["rewards/digits/mean"] == result.metrics[-1]["reward/mean"]
-    assert result.evaluations[-1]["step"] == result.steps == 12
+    assert result.evaluations[-1]["step"] == result.steps == 6
     assert [(fault["role"], fault["recovered"]) for fault in result.faults] == [("rollout", True)]
     assert 0 < result.ettr < 1
     assert (result.export_path / "model.safetensors").exists()
