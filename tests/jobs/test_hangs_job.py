@@ -15,7 +15,7 @@ from job_run import Job
 
 from torchtitan_rl_ft.base.events.log import Kind
 
-pytestmark = [pytest.mark.extended, pytest.mark.alone, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(400)]
 
 JOB = """
 job.layout = "manual"
