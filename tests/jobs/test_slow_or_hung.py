@@ -15,7 +15,7 @@ from torchtitan_rl_ft.base.events.log import Kind
 from torchtitan_rl_ft.base.files import write_atomic
 from torchtitan_rl_ft.base.liveness.phase_file import records
 
-pytestmark = [pytest.mark.extended, pytest.mark.alone, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(400)]
 
 
 @contextlib.contextmanager
