@@ -13,7 +13,7 @@ from trainer_run import assert_each_step_once
 from torchtitan_rl_ft.base.events.log import Kind
 from torchtitan_rl_ft.base.files import write_atomic
 
-pytestmark = [pytest.mark.extended, pytest.mark.alone, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(400)]
 
 TRAINERS_JOB = str(Path(__file__).parents[1] / "fakes" / "trainers_job.py")
 SILENCE_S, PHASE_S = 6, 9
