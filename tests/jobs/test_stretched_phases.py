@@ -16,7 +16,7 @@ from lost_groups import lost_groups
 from torchtitan_rl_ft.base.events.log import Kind
 from torchtitan_rl_ft.base.exit_codes import ExitCode
 
-pytestmark = [pytest.mark.extended, pytest.mark.alone, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(400)]
 
 GROUPS, LONG_S = 3, 24
 LIMITS = """
@@ -61,8 +61,12 @@ def jobs(tmp_path_factory):
             jobs.append(job := stack.enter_context(Job(tmp_path_factory.mktemp(name) / "run")))
             stretching.prepare(job, CONSTANTS)
             job.start(*f"{KEYS} {LIMITS} {keys}".split())
-        for job in jobs:
             train(job)  # until the engine has started, trainers may exceed their short wait
+            stretching.stretch(job.folder.path, generate=1)  # it leaves the cores to the next one
+        for job in jobs:
+            stretching.stretch(job.folder.path, generate=0)
+        for job in jobs:
+            train(job)
         yield jobs
         for job in jobs:
             assert not job.audit().problems and not lost_groups(job.folder)
