@@ -14,8 +14,7 @@ from torchtitan_rl_ft.job.chaos.trace import load
 
 pytestmark = [pytest.mark.extended, pytest.mark.alone, pytest.mark.timeout(240)]
 
-STEPS = 140
-"""Long enough for an engine to come back, whatever else the machine does."""
+STEPS = 40
 
 KILL = "kill engine-1 at step 2"
 STOP = "stop rollout for 3 s at step 6"
@@ -37,8 +36,12 @@ def test_a_configured_fault_is_a_real_crash_that_happens_once(tmp_path) -> None:
             "--training.steps", str(STEPS), "--chaos.enable", "--chaos.faults", plan, *NEVER
         )
         job.wait_event(Kind.CHAOS, n=7, timeout_s=120)
+        job.hold_rewards()
         # The injector itself is restarted, and injects nothing again.
         faults.kill(job.process_of("chaos"))
+        job.wait_event(Kind.SPAWN, 2, subject="chaos")
+        job.wait_until_ready()
+        job.release_rewards()
         assert job.end(timeout_s=180) == ExitCode.DONE, job.story()
         assert job.attempts("chaos") == 2
         assert job.step() == STEPS
