@@ -3,6 +3,7 @@
 import time
 
 import pytest
+import stretching
 from episode_job import GROUPS, SAMPLES, Episodes
 from job_run import Job
 from logged_tools import FREE
@@ -17,7 +18,9 @@ from torchtitan_rl_ft.weights.export.writer import read_record
 
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(480)]
 
-STEPS, WORKERS, OUTAGE_S, SMALLER = 6, SAMPLES + 1, 40, 2
+STEPS, WORKERS, SMALLER = 6, SAMPLES + 1, 2
+RARE_S = 8
+"""A rare failure is given up after this time. An outage is not."""
 KEYS = {
     "environment.factory": "logged_tools.py:Gated",
     "environment.workers": WORKERS,
@@ -57,6 +60,7 @@ def test_it_runs_to_its_end_and_trains_every_prompt_once(tmp_path):
         episodes, calls = Episodes(job, KEYS), tmp_path / "calls"
         (calls / "all").write_bytes(bytes(FREE))
         kill, outage, stop = Gate(calls, 2), Gate(calls, 3), Gate(calls, 4, rows=1)
+        stretching.prepare(job, {"task.plugins.retries.RARE_S": RARE_S})
         episodes.start()
 
         # Step 1 is evaluated and has no checkpoint, so its replay needs a worker.
@@ -71,8 +75,9 @@ def test_it_runs_to_its_end_and_trains_every_prompt_once(tmp_path):
         assert set(episodes.runs().values()) == {1}
         (calls / "down").touch()
         outage.open()
-        time.sleep(OUTAGE_S)  # a rare failure is given up after 30 s
-        assert job.step() == 2 and "samples wait for up to" in str(job.events(Kind.FAULT))
+        time.sleep(RARE_S + 10)
+        job.wait_for(lambda: "samples wait for up to" in str(job.events(Kind.FAULT)), "the fault")
+        assert job.step() == 2
         (calls / "down").unlink()
 
         # The oldest group is half played, and the others more than fill the smaller batch.
