@@ -57,7 +57,7 @@ def assert_no_trace(job, outages):
 
 
 @needs_cc
-def test_a_minute_of_errors_and_a_full_volume_restart_nothing(tmp_path, calm_weights):
+def test_a_minute_of_errors_and_a_full_volume_restart_nothing(tmp_path, request):
     job = GatedJob(tmp_path / "job", f"{KEYS} --chaos.enable --recovery.role_max_restarts 0")
     with mounted(job.folder.path, "128m") as run, job:
         job.allow_half_of(2)
@@ -66,6 +66,7 @@ def test_a_minute_of_errors_and_a_full_volume_restart_nothing(tmp_path, calm_wei
         job.spawn("chaos", *COMMAND, "chaos", str(run), "break disk of supervisor for 60 s")
         wait_for_pause(job)
         job.allow_half_of(3)
+        calm_weights = request.getfixturevalue("calm_weights")  # that job trains in this minute
         assert job.end("chaos") == 0, job.story()
         del job.processes["chaos"]
         for step, room in ((3, 0), (6, 1_500_000)):  # the second only stops the checkpoint
