@@ -103,7 +103,10 @@ def test_a_refused_job_is_one_error_and_leaves_nothing(job, tmp_path):
 def test_engines_are_forks_of_the_server_that_began_during_the_checks(job):
     del job.env["OMP_NUM_THREADS"]
     job.env["PYTHONPROFILEIMPORTTIME"] = "1"  # every import is in its process's log
-    job.start("--training.steps", "100000", "--rollout.retain_ttl", "0", "--rollout.engines", "1")
+    job.start(
+        *("--training.steps", "100000", "--rollout.retain_ttl", "0", "--rollout.engines", "1"),
+        *("--fault_tolerance.replica_groups", "1", "--rl.eval_prompts", "0"),
+    )
     job.wait_step(1, timeout_s=300)
     serving, engine = job.process_of("serving"), job.process_of("engine-0")
     assert serving.start_time < job.process_of("lighthouse").start_time
@@ -135,27 +138,27 @@ def registered(folder: RunFolder, *names: str) -> bool:
     return all(role is not None and role.alive() for role in found)
 
 
-@pytest.mark.parametrize(("config", "group"), [("rl_ft_debug", 0), ("from_run", 1)])
-def test_by_hand_and_by_torchtitans_entry_point(tmp_path, config, group):
-    both = "--fault_tolerance.min_replica_size=2"  # or one may finish while the other imports
+def test_by_hand_and_by_torchtitans_entry_point(tmp_path):
+    """Each of three replica groups starts in another way."""
+    keys = ["--rollout.engines=1", "--fault_tolerance.replica_groups=3"]
+    keys += ["--fault_tolerance.min_replica_size=3"]  # or one may finish while another imports
     with Job(tmp_path / "run") as job:
-        for role in ("lighthouse", "serving", "rollout"):
-            job.start_role(role, both)
-        job.start_role("trainer", both, f"--fault_tolerance.replica_id={1 - group}")
         services = ("lighthouse", "serving", "rollout")
-        job.wait_for(lambda: registered(job.folder, *services), "services", 30)
+        for role in services:
+            job.start_role(role, *keys)
+        job.start_role("trainer", *keys, "--fault_tolerance.replica_id=2")
+        job.wait_for(lambda: registered(job.folder, *services), "services")
         env = {RUN_ENV: str(job.folder.path)}
-        if group:  # 0 is the default
-            env["TORCHTITAN_RL_FT_REPLICA_ID"] = str(group)
-        job.spawn("torchrun", *TORCHRUN, *TITAN, config, **env)
-        for name in ("torchrun", "trainer", "rollout"):
-            assert job.end(name, timeout_s=100) == ExitCode.DONE, job.story()
+        job.spawn("shipped", *TORCHRUN, *TITAN, "rl_ft_debug", **env)  # group 0 is the default
+        job.spawn("from_run", *TORCHRUN, *TITAN, "from_run", **env, TORCHTITAN_RL_FT_REPLICA_ID="1")
+        for name in ("shipped", "from_run", "trainer", "rollout"):
+            assert job.end(name) == ExitCode.DONE, job.story()
         for name in ("serving", "lighthouse"):
             job.processes[name].send_signal(signal.SIGTERM)
             assert job.end(name, timeout_s=30) == ExitCode.DONE, job.story()
         assert job.left() == []
         assert [row["step"] for row in job.metrics()] == list(range(1, STEPS + 1))
-        assert job.metrics()[-1]["participants"] == 2
+        assert job.metrics()[-1]["participants"] == 3
         assert job.audit().problems == [] and len(job.audit().history) == STEPS
         assert SECRET_ENV not in job.folder.resolved_config.read_text()
 
