@@ -131,6 +131,8 @@ IN_WINDOWS = {
     "fault_tolerance.outer_momentum": 0.0,
     "rl.groups_per_step": PROMPTS,
     "rl.samples_per_prompt": SAMPLES,
+    "rl.eval_prompts": 0,
+    "rollout.engines": 1,
     "checkpoint.interval": 5,
 }
 

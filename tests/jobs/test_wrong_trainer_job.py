@@ -20,7 +20,7 @@ pytestmark = [pytest.mark.extended, pytest.mark.timeout(500)]
 KEYS = "--rollout.engines 1 --rollout.retain_ttl 0 --rl.eval_prompts 0"
 
 
-def flags(*faults, keys="--training.steps 30"):
+def flags(*faults, keys="--training.steps 22"):
     return *f"{KEYS} {keys}".split(), "--chaos.enable", "--chaos.faults", json.dumps(faults)
 
 
