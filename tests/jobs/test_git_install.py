@@ -1,4 +1,5 @@
-"""The wheel, installed into an environment of its own, does the job from an empty folder."""
+"""The package, installed from a git URL into an environment of its own, does the main job from an
+empty folder. The guide's tests do that with a wheel."""
 
 import json
 import os
@@ -7,7 +8,7 @@ import subprocess
 
 import httpx
 import pytest
-from installed_wheel import build_wheel, install_wheel
+from installed_wheel import git_requirement, install_wheel
 
 from torchtitan_rl_ft.base.events.log import Kind, read_events
 from torchtitan_rl_ft.base.run_folder import ProcessId
@@ -17,9 +18,9 @@ pytestmark = [pytest.mark.extended, pytest.mark.cold, pytest.mark.timeout(420)]
 
 @pytest.fixture(scope="module")
 def command(tmp_path_factory):
-    """Path of the installed wheel's `torchtitan`."""
-    base = tmp_path_factory.mktemp("wheel")
-    return install_wheel(build_wheel(base), base / "venv") / "torchtitan"
+    """Path of the installed `torchtitan`."""
+    base = tmp_path_factory.mktemp("git")
+    return install_wheel(git_requirement(base), base / "venv") / "torchtitan"
 
 
 @pytest.fixture
@@ -32,7 +33,7 @@ def empty(tmp_path):
 def run(command, folder, *arguments):
     env = {k: v for k, v in os.environ.items() if not k.startswith("TORCHTITAN_RL_FT_")}
     env["XDG_STATE_HOME"] = str(folder.parent / "state")
-    env.pop("PYTHONPATH", None)  # the wheel's own package is meant
+    env.pop("PYTHONPATH", None)  # the installed package is meant
     return subprocess.run(
         [str(command), *arguments], cwd=folder, env=env, capture_output=True, text=True
     )
@@ -43,10 +44,10 @@ def test_full_check(command, empty):
     assert done.returncode == 0, done.stderr
 
 
-def test_debug_job_leaves_its_run_folder_and_nothing_else(command, empty):
-    done = run(command, empty, "run", "--job.config_file", "rl_ft_debug.toml")
+def test_the_main_job_leaves_its_run_folder_and_nothing_else(command, empty):
+    done = run(command, empty, "run", "--job.config_file", "rl_ft.toml", "--training.steps=6")
     assert done.returncode == 0, done.stdout[-3000:] + done.stderr
-    folder = empty / "outputs" / "rl_ft_debug"
+    folder = empty / "outputs" / "rl_ft"
     rows = [json.loads(line) for line in (folder / "metrics.jsonl").read_text().splitlines()]
     assert [row["step"] for row in rows] == [1, 2, 3, 4, 5, 6]
     assert "outcome    complete (exit code 0)" in done.stdout
