@@ -1,22 +1,14 @@
-"""The guide's pages work word for word, from a wheel in an empty folder."""
+"""The guide's pages work word for word, from a wheel in an empty folder. These train the tiny
+model or none, and `test_guide_training.py` has the others."""
 
 import pytest
-from guide_pages import END, GUIDE, follow
-from installed_wheel import build_wheel, install_wheel
+from guide_pages import GUIDE, TRAIN_SMOLLM2, follow, programs  # noqa: F401
 
-pytestmark = [pytest.mark.extended, pytest.mark.alone, pytest.mark.cold]
+pytestmark = [pytest.mark.extended, pytest.mark.cold, pytest.mark.timeout(900)]
 
-RUN_FOLDERS = {"tutorial": "job", "own-task": "orders", "agent": "parcels", "mixed-data": "mixture"}
-
-
-@pytest.fixture(scope="module")
-def programs(tmp_path_factory):
-    folder = tmp_path_factory.mktemp("wheel")
-    return install_wheel(build_wheel(folder), folder / "venv")
+PAGES = [page for page in sorted(GUIDE.glob("*.md")) if page.stem not in TRAIN_SMOLLM2]
 
 
-@pytest.mark.timeout(900)
-@pytest.mark.parametrize("page", sorted(GUIDE.glob("*.md")), ids=lambda page: page.stem)
-def test_the_commands_print_what_the_page_shows(page, programs, tmp_path):
-    printed = follow(page, programs, tmp_path / "outputs" / RUN_FOLDERS.get(page.stem, "rl_ft"))
-    assert page.stem != "tutorial" or printed.endswith(f"Oslo\n{END}\n")
+@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
+def test_the_commands_print_what_the_page_shows(page, programs, tmp_path):  # noqa: F811
+    follow(page, programs, tmp_path / "outputs/rl_ft")

@@ -1,4 +1,4 @@
-"""The guide's commands for GPUs and clusters are valid. `test_guide_commands.py` runs the rest."""
+"""The guide's commands for GPUs and clusters are valid. `jobs/test_guide_*.py` run the rest."""
 
 import re
 import shlex

@@ -8,9 +8,12 @@ begins with `# Needs` takes GPUs or a cluster, and is not run.
 from __future__ import annotations
 
 import re
+import shutil
 from dataclasses import dataclass
 from pathlib import Path
 
+import pytest
+from installed_wheel import build_wheel, install_wheel
 from job_run import Job
 from job_warnings import warnings_of
 from pretrained import require_smollm2
@@ -22,6 +25,13 @@ EXACT = re.compile(r"exit code \d|^reward {11}\d")
 """Exit codes and the rewards of `preview` are the same in every run."""
 MAY_WARN = re.compile("torchtitan check|pip install|from transformers")
 """`check` plans for models and data that are not there yet. The other two are not this package."""
+TRAIN_SMOLLM2 = {
+    "tutorial": "job",
+    "own-task": "orders",
+    "agent": "parcels",
+    "mixed-data": "mixture",
+}
+"""The run folder of each page that trains the pretrained model."""
 
 
 @dataclass
@@ -49,15 +59,25 @@ def script(page: Path) -> str:
     return "".join(f"{block.commands}echo '{END}'\n" for block in blocks(page) if block.runs)
 
 
+@pytest.fixture(scope="module")
+def programs(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    folder = tmp_path_factory.mktemp("wheel")
+    return install_wheel(build_wheel(folder), folder / "venv")
+
+
 def follow(page: Path, programs: Path, run_folder: Path) -> str:
     """Run the page with the `programs` of a wheel, check its output, and return it. No job may
     warn. `run_folder` is the page's `outputs/NAME`, below an empty folder."""
     if "smollm2" in page.read_text().lower():
         require_smollm2()
+    if "bubblewrap" in page.read_text() and not shutil.which("bwrap"):
+        pytest.skip("needs bubblewrap")
     run_folder.parent.mkdir(parents=True)
     with Job(run_folder) as job:
         job.env |= {"PATH": f"{programs}:{job.env['PATH']}", "PYTHONPATH": ""}
         job.env["CLONE"] = str(GUIDE.parents[1])  # a page copies the examples from there
+        if page.stem in TRAIN_SMOLLM2:
+            del job.env["OMP_NUM_THREADS"]  # the job then divides all cores among its roles
         commands = f"cd ..; exec 2>&1\n{script(page)}"
         job.spawn("shell", "bash", "-ec", commands, CUDA_VISIBLE_DEVICES="")
         assert job.end("shell", timeout_s=800) == 0, job.out("shell")
