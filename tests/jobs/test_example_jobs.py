@@ -1,7 +1,8 @@
-"""The examples run as their READMEs say, learn, and print no warning.
+"""The examples run, learn, and print no warning.
 
-`ray` runs in tests/cluster, and `slurm` in `make slurm`. `gsm8k` needs a GPU, and `kubernetes` a
-cluster."""
+Those with a pretrained model get one replica group and one engine, and so leave memory for other
+tests. The guide's tests run `mixture`, and the default layout. `ray` runs in tests/cluster, and
+`slurm` in `make slurm`. `gsm8k` needs a GPU, and `kubernetes` a cluster."""
 
 import json
 import runpy
@@ -23,19 +24,30 @@ from torchtitan_rl_ft.base.events.log import Kind
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 SCRIPT = EXAMPLES / "script/train.py"
-ONE_OF_EACH = "--fault_tolerance.replica_groups=1", "--rollout.engines=1"
-ONE_STEP = "--training.steps=1", "--rl.groups_per_step=2", "--rl.eval_prompts=2"
+SMALL = {
+    "fault_tolerance.replica_groups": 1,
+    "rollout.engines": 1,
+    "recovery.memory_snapshot": False,
+}
+ONE_OF_EACH = [f"--{key}={json.dumps(value)}" for key, value in SMALL.items()]
+ONE_STEP = "--training.steps=1", "--rl.groups_per_step=2", "--rl.eval_prompts=2", *ONE_OF_EACH
 
-pytestmark = [pytest.mark.extended, pytest.mark.alone, pytest.mark.timeout(700)]
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(1300)]
 
 
-def run(name, folder, *overrides, timeout_s=600, **env):
+def run(name, folder, *overrides, timeout_s=1200, **env):
     with Job(folder) as job:
         words = str(EXAMPLES / name / "job.toml"), f"--job.dump_folder={folder}"
         job.spawn(SUPERVISOR, *COMMAND, "run", *words, "--job.use_gpus=false", *overrides, **env)
         assert job.end(timeout_s=timeout_s) == 0, job.story()
     assert job.audit().ok and warnings_of(job) == []
     return job
+
+
+def small_script(steps):
+    keys = {"training.steps": steps} | SMALL
+    before, after = SCRIPT.read_text().split('"training.steps": 8')
+    return f"{before}**{keys}{after}"
 
 
 def test_own_loss(tmp_path):
@@ -68,7 +80,7 @@ def test_the_student_of_distillation_learns(taught, keys):
 @pytest.mark.parametrize("name", ["own_data", "lora"])
 def test_smollm2_learns(name, tmp_path):
     require_smollm2()
-    job = run(name, tmp_path / "run")
+    job = run(name, tmp_path / "run", "--training.steps=5", *ONE_OF_EACH)
     before, after = (event.data["reward"] for event in job.events(Kind.EVAL))
     assert after > before + 0.3
 
@@ -79,7 +91,7 @@ def test_smolvlm_learns_from_its_pictures(tmp_path):
     require_model("HuggingFaceTB/SmolVLM-256M-Instruct")
     example = shutil.copytree(EXAMPLES / "images", tmp_path / "images")
     runpy.run_path(str(example / "draw.py"), run_name="__main__")
-    job = run(example, tmp_path / "run", timeout_s=2400)
+    job = run(example, tmp_path / "run", "--training.steps=12", *ONE_OF_EACH, timeout_s=2400)
     before, after = (event.data["reward"] for event in job.events(Kind.EVAL))
     assert after > max(before + 0.2, 0.6)
 
@@ -94,7 +106,7 @@ def test_one_step_of_lookup(tmp_path):
 @pytest.mark.timeout(INSTALL_S + 700)
 def test_one_step_of_the_agent(tmp_path):
     require_smollm2()
-    keys = *ONE_STEP, *ONE_OF_EACH, "--rl.groups_per_step=4"
+    keys = *ONE_STEP, "--rl.groups_per_step=4"
     env = NO_SERVICES | {"HF_HUB_OFFLINE": "0"}
     job = run("agent", tmp_path / "run", f"--environment.python={agent_frameworks()}", *keys, **env)
     (row,) = job.metrics()
@@ -105,26 +117,14 @@ def test_one_step_of_the_agent(tmp_path):
 def test_one_step_of_textarena(tmp_path):
     require_smollm2()
     python = interpreter("games", "textarena==0.7.4", "skyrl-gym==0.4.0")
-    keys = f"--environment.python={python}", *ONE_STEP, *ONE_OF_EACH
+    keys = f"--environment.python={python}", *ONE_STEP
     (row,) = run("textarena", tmp_path / "run", *keys).metrics()
     assert row["episodes/finished"] == 16 and row["reward/mean"] > 0 and row["grad_norm"] > 0
 
 
-def test_the_demo_learns_through_its_kills(tmp_path):
-    """Its exit code says so. The tutorial trains the same task to the end."""
-    require_smollm2()
-    with Job(tmp_path / "run") as job:
-        short = "--training.steps=9", "--data.eval_fraction=0.05"
-        job.spawn("demo", sys.executable, str(EXAMPLES / "demo.py"), "--run-folder=run", *short)
-        assert job.end("demo", timeout_s=600) == 0, job.story()
-    assert job.attempts("trainer-1") == job.attempts("engine-1") == 2
-    assert "on 25 held-out prompts\nledger     clean" in job.out("demo")
-    assert warnings_of(job) == []
-
-
 def test_the_script_survives_a_kill_and_resumes(tmp_path):
     require_smollm2()
-    shutil.copy(SCRIPT, tmp_path)
+    (tmp_path / "train.py").write_text(small_script(steps=8))
     (tmp_path / "outputs").mkdir()
     command = ("env", "-C", str(tmp_path), sys.executable, "train.py")
     with Job(tmp_path / "outputs/train") as job:
@@ -137,7 +137,7 @@ def test_the_script_survives_a_kill_and_resumes(tmp_path):
         assert warnings_of(job) == []
         stopped = job.step()
         job.spawn(SUPERVISOR, *command)
-        assert job.end(timeout_s=400) == 0, job.story()
+        assert job.end(timeout_s=800) == 0, job.story()
         job.assert_whole()
     assert "other code than the last one" not in job.err() and warnings_of(job) == []
     assert f"step {stopped + 1}/8" in job.out() and f"step {stopped}/8" not in job.out()
@@ -167,8 +167,7 @@ def test_the_script_runs_in_a_jupyter_kernel(tmp_path):
         client.start_channels(hb=False)  # a slow start would count as a death
         try:
             client.wait_for_ready(timeout=60)
-            smaller = 'steps": 2, "rollout.engines": 1, "fault_tolerance.replica_groups": 1'
-            cells = SCRIPT.read_text().replace('steps": 8', smaller).split("\n\n\n")
+            cells = small_script(steps=2).split("\n\n\n")
             shown = "".join(map(execute, cells))
             assert "step 2/2" in shown and f"completed {job.folder.export}" in shown, shown
             job.assert_whole()
