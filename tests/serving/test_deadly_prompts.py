@@ -20,7 +20,7 @@ from torchtitan_rl_ft.journal.samples import RequestFailed
 from torchtitan_rl_ft.serving.engines.pool import PoolFailed
 from torchtitan_rl_ft.supervisor.restarts import ParkingTimes
 
-pytestmark = pytest.mark.extended
+pytestmark = [pytest.mark.extended, pytest.mark.alone, pytest.mark.light]
 
 DEADLY = [7, 7]
 PAIR = [EngineGroup(name="p", role="prefill"), EngineGroup(name="d", role="decode")]
@@ -95,7 +95,6 @@ async def test_the_pool_fails_if_every_prompt_exhausts_the_memory(
         await cancel_and_wait(asking)
 
 
-@pytest.mark.alone
 @pytest.mark.parametrize(
     "keys",
     [{"request_timeout_s": 1.5}, {"health_check_first_wait": 0.0, "health_check_interval": 0.5}],
@@ -115,7 +114,6 @@ async def test_a_full_queue_fails_nothing(tmp_path: Path, model: Path, layout: s
         assert {move["phase"] for move in pool.seen("move")} == {"overload"}
 
 
-@pytest.mark.alone
 def test_neither_a_full_queue_nor_a_stall_of_serving_fails_a_health_check(
     tmp_path: Path, model: Path
 ) -> None:

@@ -184,6 +184,7 @@ async def test_an_update_that_did_not_happen_never_serves(
 
 
 @pytest.mark.alone
+@pytest.mark.light
 async def test_requests_of_a_killed_engine_finish_elsewhere(tmp_path: Path, model: Path) -> None:
     start = [{"token_s": 0.05}]
     async with open_pool(tmp_path, model, faults={0: start, 1: start}) as pool:

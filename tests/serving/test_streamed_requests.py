@@ -19,7 +19,7 @@ from torchtitan_rl_ft.base.rpc.server import make_app
 from torchtitan_rl_ft.journal.samples import RequestRejected
 from torchtitan_rl_ft.serving.routes import Routes
 
-pytestmark = pytest.mark.extended
+pytestmark = [pytest.mark.extended, pytest.mark.alone, pytest.mark.light]
 
 TOKENS = 60
 SLOW = [{"token_s": 0.02}]
@@ -52,7 +52,6 @@ def engine_pid(pool: Pool, slot: int) -> int:
     return engine.process.id.pid
 
 
-@pytest.mark.alone
 @pytest.mark.parametrize("fault", ["killed", "frozen", "errors"])
 async def test_samples_of_a_lost_engine_are_those_of_an_undisturbed_run(
     tmp_path: Path, model: Path, fault: str

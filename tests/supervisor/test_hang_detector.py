@@ -31,7 +31,7 @@ from torchtitan_rl_ft.supervisor.hang_detector import HangDetector, Learned
 from torchtitan_rl_ft.supervisor.lifecycle import Action, after_exit
 from torchtitan_rl_ft.supervisor.restarts import RestartLimits, RestartPolicy
 
-pytestmark = [pytest.mark.extended, pytest.mark.alone]
+pytestmark = [pytest.mark.extended, pytest.mark.alone, pytest.mark.light]
 
 FAKE = Path(__file__).parents[1] / "fakes" / "watched_rank.py"
 SILENCE_S = 4

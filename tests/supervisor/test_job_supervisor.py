@@ -51,6 +51,7 @@ def test_run_ends_with_the_driver_and_stops_the_services(start):
 
 
 @pytest.mark.alone
+@pytest.mark.light
 def test_killed_role_is_restarted_alone_and_at_once(start):
     job = start([("serving", "service", FOREVER), ("rollout", "driver", FOREVER)])
     other = job.wait_for(Kind.SPAWN, "rollout")

@@ -27,6 +27,7 @@ async def works(_: float) -> None:
 
 
 @pytest.mark.alone
+@pytest.mark.light
 @pytest.mark.parametrize(
     ("steps", "broken"),
     [

@@ -28,7 +28,7 @@ from torchtitan_rl_ft.serving.routes import Routes
 from torchtitan_rl_ft.serving.session.ownership import NotOwner
 from torchtitan_rl_ft.weights.manifest import Manifest
 
-pytestmark = [pytest.mark.extended, pytest.mark.alone]
+pytestmark = [pytest.mark.extended, pytest.mark.alone, pytest.mark.light]
 
 MANY_STARTS = {"max_restarts": 29}
 NORM = "model.norm.weight"

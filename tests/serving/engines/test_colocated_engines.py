@@ -28,7 +28,7 @@ from torchtitan_rl_ft.serving.engines.launch import SGLangCommands  # noqa: E402
 from torchtitan_rl_ft.serving.engines.memory import ReleaseFailed  # noqa: E402
 from torchtitan_rl_ft.serving.service import NotColocated  # noqa: E402
 
-pytestmark = pytest.mark.extended
+pytestmark = [pytest.mark.extended, pytest.mark.alone, pytest.mark.light]
 
 COLOCATED: dict[str, Any] = {
     "placement": "colocated",
@@ -160,7 +160,6 @@ async def test_requests_are_aborted_and_go_on_at_the_next_version(
             assert all(len(s.output_ids) == 8 and s.max_version == 2 for s in samples)
 
 
-@pytest.mark.alone
 @pytest.mark.parametrize(
     ("fault", "named"),
     [

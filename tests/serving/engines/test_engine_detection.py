@@ -30,7 +30,7 @@ from torchtitan_rl_ft.serving.engines.updates import Retire, exclusive
 from torchtitan_rl_ft.serving.engines.verdict import Health, schedulers_in_batch
 from torchtitan_rl_ft.serving.routes import Routes
 
-pytestmark = [pytest.mark.extended, pytest.mark.alone]
+pytestmark = [pytest.mark.extended, pytest.mark.alone, pytest.mark.light]
 
 LONG = {"max_new_tokens": 400, "ignore_eos": True}
 

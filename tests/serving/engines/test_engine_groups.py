@@ -21,7 +21,7 @@ from torchtitan_rl_ft.journal.samples import RequestRejected, encode  # noqa: E4
 from torchtitan_rl_ft.models.tiny import make_tiny_model  # noqa: E402
 from torchtitan_rl_ft.rollout.serving_client import GenerationFailed, checked_samples  # noqa: E402
 
-pytestmark = pytest.mark.extended
+pytestmark = [pytest.mark.extended, pytest.mark.alone, pytest.mark.light]
 
 
 @pytest.fixture(scope="module")
@@ -199,7 +199,6 @@ async def test_a_unit_beside_another_goes_on(tmp_path: Path, model: Path) -> Non
         assert (entry(pool, 1)["pid"], entry(pool, 3)["pid"]) == (pids[1], pids[3])
 
 
-@pytest.mark.alone
 async def test_every_group_is_watched(tmp_path: Path, model: Path, reference: Path) -> None:
     """A hung engine is found in each, the halves included, and a healthy one is never accused."""
     every = groups(

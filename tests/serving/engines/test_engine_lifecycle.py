@@ -25,7 +25,7 @@ from torchtitan_rl_ft.serving.engines.launch import EngineCommand
 from torchtitan_rl_ft.serving.engines.pool import PoolFailed
 from torchtitan_rl_ft.supervisor.restarts import ParkingTimes
 
-pytestmark = pytest.mark.extended
+pytestmark = [pytest.mark.extended, pytest.mark.alone, pytest.mark.light]
 
 
 @pytest.fixture(scope="module")
@@ -64,7 +64,6 @@ def duties(pool: Pool) -> list[str]:
 # Standby --------------------------------------------------------------------------------------
 
 
-@pytest.mark.alone
 async def test_a_standby_engine_takes_the_place_of_a_dead_one(tmp_path: Path, model: Path) -> None:
     async with open_pool(tmp_path, model, standby_engines=1) as pool:
         await pool.until(lambda: pool.states() == ["stale", "stale", "standby"])
@@ -147,7 +146,6 @@ async def test_a_slot_that_never_came_up_gives_its_place_away(tmp_path: Path, mo
 # Refill ---------------------------------------------------------------------------------------
 
 
-@pytest.mark.alone
 @pytest.mark.parametrize("refill", ["at_boundary", "before_update"])
 async def test_a_replacement_joins_with_the_next_version(
     tmp_path: Path, model: Path, refill: str
@@ -281,7 +279,6 @@ async def traffic(pool: Pool) -> AsyncIterator[list]:
         await asyncio.gather(*asking)
 
 
-@pytest.mark.alone
 async def test_nothing_is_sent_to_the_address_of_a_retired_engine(
     tmp_path: Path, model: Path
 ) -> None:
@@ -405,7 +402,6 @@ def shared_memory() -> set[str]:
     return {p.name for p in SHM.iterdir() if p.name.startswith(IPC_PREFIXES)}
 
 
-@pytest.mark.alone
 @pytest.mark.timeout(120)
 async def test_thirty_kills_leave_nothing_behind(tmp_path: Path, model: Path) -> None:
     start = [{"orphan": True}]

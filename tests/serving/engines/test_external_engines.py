@@ -28,7 +28,7 @@ from torchtitan_rl_ft.serving.engines.start_failures import may_pass
 from torchtitan_rl_ft.serving.engines.verdict import Health, HealthLimits
 from torchtitan_rl_ft.supervisor.restarts import ParkingTimes
 
-pytestmark = [pytest.mark.extended, pytest.mark.alone]
+pytestmark = [pytest.mark.extended, pytest.mark.alone, pytest.mark.light]
 
 
 @pytest.fixture(scope="module")

@@ -29,7 +29,7 @@ from torchtitan_rl_ft.task.plugins.protocols import PluginContext, Prompt, Respo
 from torchtitan_rl_ft.task.rewards import questions
 from torchtitan_rl_ft.task.rewards.judge import Judge, JudgeError
 
-pytestmark = [pytest.mark.extended, pytest.mark.alone]
+pytestmark = [pytest.mark.extended, pytest.mark.alone, pytest.mark.light]
 
 HEAD = """
 import asyncio
