@@ -90,7 +90,7 @@ def test_an_engine_killed_half_way_costs_no_token_that_it_told(real_serving: Ser
     with ThreadPoolExecutor(GROUPS) as threads:
         asked = [threads.submit(group, real_serving, "killed", g) for g in range(GROUPS)]
         half = GROUPS * SAMPLES // 2 * TOKENS // 2
-        real_serving.until(lambda: tokens_held(victim) > half, 20)
+        real_serving.until(lambda: tokens_held(real_serving, 1) > half, 20)
         on_victim = real_serving.engines()[1]["in_flight"]
         os.kill(victim["pid"], signal.SIGKILL)
         real_serving.publish(20, scale=1.3, wait="first")
