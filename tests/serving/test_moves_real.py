@@ -52,13 +52,19 @@ def with_moves(role, **request):
 
 
 def assert_unchanged(role, samples, **request):
-    """Compare with one sample at a time, which has no reason to move."""
-    before = role.status()["moved_samples"]
-    for seed, sample in enumerate(samples):
-        (alone,) = ask(role, seeds=[seed], **request)
-        assert sample["output_ids"] == alone["output_ids"]
-        assert sample["logprobs"] == pytest.approx(alone["logprobs"], abs=1e-4)
+    """Compare with samples that cannot move: all on the only engine, or else one at a time."""
+    before, seeds = role.status()["moved_samples"], range(len(samples))
+    batches = [seeds] if len(role.engines()) == 1 else [[seed] for seed in seeds]
+    unmoved = [sample for batch in batches for sample in ask(role, seeds=batch, **request)]
+    for sample, expected in zip(samples, unmoved, strict=True):
+        assert sample["output_ids"] == expected["output_ids"]
+        assert sample["logprobs"] == pytest.approx(expected["logprobs"], abs=1e-4)
     assert role.status()["moved_samples"] == before
+
+
+def keep_one_engine(role):
+    role.client.post("/v1/scale", {"engines": 1}, deadline_s=30)
+    role.until(lambda: len(role.engines()) == 1)
 
 
 def start(role):
@@ -69,7 +75,7 @@ def start(role):
 def test_text_and_stop_strings(tmp_path):
     with serving_role(tmp_path) as role:
         start(role)
-        assert_unchanged(role, whole := with_moves(role))
+        whole = with_moves(role)
         ends = [s["output_ids"][:-20] for s in whole]
         stop = ["".join(ALPHABET[i] for i in ids[-10:]) for ids in ends]
         stopped = with_moves(role, sampling=SAMPLING | {"stop": stop})
@@ -78,8 +84,9 @@ def test_text_and_stop_strings(tmp_path):
         first, second = (role.client.post("/v1/usage", {}, deadline_s=10) for _ in range(2))
         assert first["moved_samples"] == role.status()["moved_samples"]
         assert not any(second.values())
-        role.client.post("/v1/scale", {"engines": 1}, deadline_s=30)
+        keep_one_engine(role)
         assert role.client.post("/v1/usage", {}, deadline_s=10)["added_ranks"] == -1
+        assert_unchanged(role, whole)
 
 
 def test_a_prompt_with_an_image(tmp_path):
@@ -93,7 +100,9 @@ def test_a_prompt_with_an_image(tmp_path):
             pack.add(png(image))
             pack.finish()
         start(role)
-        assert_unchanged(role, with_moves(role, **request), **request)
+        samples = with_moves(role, **request)
+        keep_one_engine(role)
+        assert_unchanged(role, samples, **request)
 
 
 def test_from_a_prefill_and_decode_pair(tmp_path):
