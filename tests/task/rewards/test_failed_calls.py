@@ -1,4 +1,5 @@
-"""A call that fails in a real worker gives no score, and is tried again."""
+"""A call that fails in a real worker gives no score, and is tried again. test_hanging_calls.py
+has the cases with a hang."""
 
 import asyncio
 import contextlib
@@ -98,12 +99,6 @@ async def bench(tmp_path, monkeypatch):
         yield bench
 
 
-def faults(*names):
-    """A busy machine can make a working call miss a limit that is short enough for a hang."""
-    slow = pytest.mark.extended, pytest.mark.alone
-    return [pytest.param(name, marks=slow if name == "hang" else ()) for name in names]
-
-
 def limit(fault):
     return f"--rl.reward_timeout_s={0.5 if fault == 'hang' else 30}"
 
@@ -112,7 +107,7 @@ def calls():
     return Path("calls").read_text().split() if Path("calls").exists() else []
 
 
-@pytest.mark.parametrize("fault", faults("raise", "crash", "away", "hang"))
+@pytest.mark.parametrize("fault", ["raise", "crash", "away"])
 async def test_a_passing_fault_leaves_no_trace(bench, fault):
     await bench.load("first second waits", limit(fault))
     for i, name in enumerate(["first", "second", "waits"]):
@@ -151,7 +146,7 @@ async def test_time_in_the_queue_gives_up_no_sample(bench, monkeypatch, failures
     assert await bench.score(1, f"2 first raise {failures}") == [1, result]
 
 
-@pytest.mark.parametrize("fault", faults(*ERRORS))
+@pytest.mark.parametrize("fault", [fault for fault in ERRORS if fault != "hang"])
 async def test_a_lasting_fault_leaves_its_response_unscored(bench, fault):
     await bench.load("one other", limit(fault))
     assert await bench.score(1, f"2 second {fault} inf", 3) == [2, ("other", None), 6]
@@ -203,24 +198,8 @@ async def test_the_error_reward_is_for_failures_that_repeat_and_are_not_the_netw
     assert found == [1, 2, 3, *[("one", penalty)] * 3, *[("one", None)] * 2]
 
 
-@pytest.mark.extended
-@pytest.mark.alone
-@pytest.mark.parametrize(
-    ("keys", "raised", "late"),
-    [
-        ("timeout_reward=-3", None, -3),
-        ("timeout_reward=lowest error_reward=-1", -1, "lowest"),
-        ("error_reward=-1", -1, -1),
-    ],
-)
-async def test_the_timeout_reward_is_for_timeouts_alone(bench, keys, raised, late):
-    await bench.load("one", limit("hang"), *(f"--environment.{key}" for key in keys.split()))
-    found = await bench.score(1, "0 first raise inf", "0 first hang inf")
-    assert found == [1, ("one", raised), ("one", late)]
-
-
 @pytest.mark.parametrize("penalty", [None, -1])
-@pytest.mark.parametrize("fault", faults("raise", "crash", "refused", "hang"))
+@pytest.mark.parametrize("fault", ["raise", "crash", "refused"])
 async def test_one_bad_response_costs_its_group_nothing_else(bench, fault, penalty):
     """`size` compares responses, so it refuses a group of one, and tells how many it has got."""
     flags = [f"--environment.error_reward={penalty}"] if penalty else []
