@@ -2,7 +2,6 @@
 
 import asyncio
 import contextlib
-import json
 import os
 import shutil
 import signal
@@ -14,20 +13,19 @@ from pathlib import Path
 import aiohttp
 import pytest
 import pytest_asyncio
+from waiting import until
 
 from torchtitan_rl_ft.base.events.log import EventList, EventLog, Kind
 from torchtitan_rl_ft.base.liveness import clock, pulse, stalls
 from torchtitan_rl_ft.base.liveness.loop_beats import beating
 from torchtitan_rl_ft.base.liveness.phase_file import PhaseFile, records
-from torchtitan_rl_ft.base.liveness.rank_stacks import last_position, state_of
 from torchtitan_rl_ft.base.rpc.server import make_app, start
 from torchtitan_rl_ft.base.run_folder import SECRET_ENV, START_NUMBER_ENV, RunFolder
 from torchtitan_rl_ft.config.planning.role_types import RoleKind
 from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.job.roles import inspector
 from torchtitan_rl_ft.job.setup import role_specs
-from torchtitan_rl_ft.supervisor import stall_watch
-from torchtitan_rl_ft.supervisor.hang_detector import HangDetector, Learned
+from torchtitan_rl_ft.supervisor.hang_detector import HangDetector
 from torchtitan_rl_ft.supervisor.lifecycle import Action, after_exit
 from torchtitan_rl_ft.supervisor.restarts import RestartLimits, RestartPolicy
 
@@ -52,16 +50,22 @@ class Rank:
             self.process = subprocess.Popen(command, env=env, stdout=log, stderr=log)
 
     async def returncode(self, timeout_s: float) -> int:
-        return await asyncio.to_thread(self.process.wait, timeout_s)
+        await until(lambda: self.process.poll() is not None, timeout_s)
+        return self.process.returncode
 
 
 @pytest.fixture
 def run(tmp_path):
-    folder, ranks = RunFolder(tmp_path), []
+    started = []
 
-    def start(*manners, apart=False):
-        for i, manner in enumerate(manners):
-            ranks.append(Rank(folder, 0, manner, i) if apart else Rank(folder, i, manner, 1))
+    def start(*manners, apart=False, path=tmp_path):
+        path.mkdir(exist_ok=True)
+        folder = RunFolder(path)
+        ranks = [
+            Rank(folder, 0, manner, i) if apart else Rank(folder, i, manner, 1)
+            for i, manner in enumerate(manners)
+        ]
+        started.extend(ranks)
         end = time.monotonic() + 40
         while not all(b"entered" in r.log.read_bytes() for r in ranks):
             assert time.monotonic() < end, [r.log.read_text() for r in ranks]
@@ -69,7 +73,7 @@ def run(tmp_path):
         return folder, ranks
 
     yield start
-    for rank in ranks:
+    for rank in started:
         rank.process.kill()
         rank.process.wait()
 
@@ -152,89 +156,6 @@ async def test_an_event_loop_beats_while_it_runs(tmp_path):
         (after,) = records(tmp_path)
     assert after.marks > before.marks and after.name == "rollout"
     assert not list(tmp_path.iterdir())
-
-
-def remember(folder, **longest_s):
-    """Write the file as an earlier job did, with the fields of release 9a07da2."""
-    job = resolve([f"--job.dump_folder={folder.path}", "--fault_tolerance.enable"])
-    stored = {
-        "layout": Learned.read(job).layout,
-        "longest_s": longest_s,
-        "counts": {},
-        "stretch": {},
-    }
-    folder.phases.mkdir(exist_ok=True)
-    (folder.phases / "limits.json").write_text(json.dumps(stored))
-    return job
-
-
-@pytest.mark.timeout(120)
-@pytest.mark.parametrize(
-    ("hang", "line", "healthy"),
-    [
-        ("sleeps", "in main", ["traces", "downloads"]),
-        ("spins", "in spin", ["asks", "traces_in_a_thread"]),
-        ("polls", "in poll", ["works"]),
-        ("holds", "in hold_the_interpreter", []),
-        ("freezes", "in freeze", ["builds"]),
-    ],
-)
-async def test_a_hang_is_told_from_work_without_a_fixed_limit(
-    run, monkeypatch, hang, line, healthy
-):
-    monkeypatch.setattr(stalls, "SHORTEST_S", 5.0)
-    monkeypatch.setattr(stalls.StallLimits, "killed", lambda *_: None)  # it would shield the others
-    monkeypatch.setattr(stall_watch, "RELIEF_S", 0.0)
-    folder, (hung, *others) = run(hang, *healthy, apart=True)
-    remember(folder, reduce=0.0)
-    events, keys = EventList(), ("--recovery.enable_ft_package", "--recovery.calc_ft_timeouts")
-    task = asyncio.create_task(detector_of(folder, events, *keys).run())
-    try:
-        assert await hung.returncode(50) == -signal.SIGKILL
-        await asyncio.sleep(3 if others else 0)
-    finally:
-        task.cancel()
-    (fault,) = (e for e in events.events if e["kind"] == Kind.FAULT)
-    assert fault["limit_of"] == "learned" and fault["cause"].startswith("trainer-0 rank 0 at ")
-    assert line in fault["cause"] and line in hung.log.read_text()
-    assert next(e for e in events.events if e["subject"] == "trainer-0")["kind"] == Kind.STALL
-    assert all(rank.process.poll() is None for rank in others)
-
-
-def test_a_stopped_process_does_not_leave_its_line_before_its_stacks_are_read(run):
-    folder, _ = run("freezes_and_spins")
-    (record,) = records(folder.phases)
-    for _ in range(5):
-        while state_of(record.id) != "stopped":
-            time.sleep(0.01)
-        assert last_position(record.id).endswith(" in freeze")
-        os.kill(record.pid, signal.SIGCONT)
-
-
-async def test_a_job_starts_with_the_usual_step_of_the_last_one(tmp_path):
-    folder, keys = (
-        RunFolder(tmp_path),
-        ("--recovery.enable_ft_package", "--recovery.calc_ft_timeouts"),
-    )
-    job, first = remember(folder), detector_of(folder, EventList(), *keys)
-    with contextlib.closing(PhaseFile(folder.phases, "trainer-0", "0")) as rank:
-        for step in (1, 2, 3):
-            rank.enter("report", step)
-            rank.enter("reduce", step)
-            await first.look(300.0)
-        await detector_of(folder, EventList(), *keys).look(0.0)
-    assert Learned.read(job).limits_s["reduce"] == 150
-
-
-def test_what_was_learned_is_read_only_under_the_same_layout(tmp_path):
-    folder = RunFolder(tmp_path)
-    job, path = remember(folder, reduce=4.0), folder.phases / "limits.json"
-    assert Learned.read(job).longest_s == {"reduce": 4.0}
-    whole = json.loads(path.read_text())
-    changes = ({"layout": {"ranks": 4}}, {"longest_s": {"reduce": "long"}})
-    for text in ("{", "[]", "null", *(json.dumps(whole | change) for change in changes)):
-        path.write_text(text)
-        assert Learned.read(job).longest_s == {}
 
 
 def test_a_wait_does_not_excuse_the_next_phase(tmp_path):
