@@ -79,11 +79,29 @@ class SandboxJob(EpisodeJob):
         self.up()
 
 
+def sandbox_job(folder, source="Sandbox", **keys):
+    job = SandboxJob(folder, source, rl__samples_per_prompt=2, **keys)
+    (folder / "game.py").write_text(GAME + SANDBOX)
+    return job
+
+
+@pytest.fixture(scope="module")
+def calm(tmp_path_factory):
+    """The second batch of a job without an outage."""
+
+    async def second_batch():
+        async with sandbox_job(tmp_path_factory.mktemp("calm")).running(steps=2) as host:
+            await host.batch(60)
+            await host.train()
+            return await host.batch(60)
+
+    return asyncio.run(second_batch())
+
+
 @pytest.fixture
 def sandbox(tmp_path, failures):
-    def make(source="Sandbox", folder="job", **keys):
-        job = SandboxJob(tmp_path / folder, source, rl__samples_per_prompt=2, **keys)
-        (job.folder / "game.py").write_text(GAME + SANDBOX)
+    def make(source="Sandbox", **keys):
+        job = sandbox_job(tmp_path / "job", source, **keys)
         job.failures = failures
         return job
 
@@ -116,11 +134,7 @@ async def whole_batch(host, groups, dropped=0):
         ("reward", "subprocess", {}),
     ],
 )
-async def test_an_outage_leaves_no_trace_on_the_only_prompt(sandbox, where, error, keys):
-    async with sandbox(folder="calm").running(steps=2) as host:
-        await host.batch(60)
-        await host.train()
-        calm = await host.batch(60)
+async def test_an_outage_leaves_no_trace_on_the_only_prompt(sandbox, calm, where, error, keys):
     job = sandbox(**keys)
     async with job.running(steps=2) as host:
         await fail_in_step_2(job, host, where, error)

@@ -74,6 +74,12 @@ async def served(folder, source, places, refusal=b"-", bad_rows=(), boot_s=0, **
         yield job
 
 
+@pytest.fixture(scope="module")
+def calm(tmp_path_factory):
+    """The batch of a job without a server."""
+    return asyncio.run(EpisodeJob(tmp_path_factory.mktemp("calm"), rl__groups_per_step=2).batch())
+
+
 @pytest.mark.parametrize(
     ("source", "places", "refusal"),
     [
@@ -83,8 +89,7 @@ async def served(folder, source, places, refusal=b"-", bad_rows=(), boot_s=0, **
         ("PerInstance", 2, b"-"),
     ],
 )
-async def test_a_full_server_costs_only_time(tmp_path, source, places, refusal):
-    calm = await EpisodeJob(tmp_path / "calm", rl__groups_per_step=2).batch()
+async def test_a_full_server_costs_only_time(tmp_path, calm, source, places, refusal):
     sandbox = served(tmp_path, source, places, refusal, environment__error_reward=-1)
     async with sandbox as job, job.running() as host:
         batch = await host.batch(90)
