@@ -34,6 +34,7 @@ LONG = {"max_new_tokens": 480, "ignore_eos": True}
 
 
 def test_an_abandoned_request_ends_in_the_engine_too(real_serving: ServingRole) -> None:
+    real_serving.generate("the first pass of an engine is slow", n=48)
     address = real_serving.folder.role("serving")
     assert address is not None
     body = {
