@@ -4,7 +4,8 @@ the integration tests of the whole job.
 
     python tests/fakes/run_host.py RUN_FOLDER --steps 8 [--ahead 4] [--seed 0]
 
-While RUN_FOLDER/pause-host exists, nothing is sealed.
+While RUN_FOLDER/pause-host exists, nothing is sealed. After the last step, the host answers late
+groups for 5 s, or until RUN_FOLDER/end-host exists.
 """
 
 from __future__ import annotations
@@ -150,7 +151,10 @@ async def host(run: RunFolder, args: argparse.Namespace) -> None:
         while any(m["alive"] for m in ledger.status()["members"]):
             await asyncio.sleep(0.02)
     else:
-        await asyncio.sleep(5)
+        for _ in range(100):
+            if (run.path / "end-host").exists():
+                break
+            await asyncio.sleep(0.05)
     await runner.cleanup()
     journal.close()
 

@@ -7,6 +7,7 @@ from trainer_run import TrainerRun
 LAST_STEP = "last_step"  # tests/fakes/run_host.py
 SLOWLY = ("--slow-s", "0.05")
 KEYS = {
+    "layers": 1,
     "optimizer__name": "SGD",
     "optimizer__lr": 0.05,
     "fault_tolerance__process_group_timeout_ms": 5000,
@@ -46,5 +47,5 @@ def end_after(run: TrainerRun, more: int) -> None:
     (run.run.path / LAST_STEP).write_text(str(wanted))
     for group in range(run.groups):
         assert run.wait_exit(f"trainer-{group}") == [0], run.logs()
-    assert run.wait_exit("host") == [0], run.logs()
+    run.end_host()
     run.kill("lighthouse")

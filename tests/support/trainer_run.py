@@ -16,13 +16,13 @@ from waiting import wait_for
 from warm.client import SWITCH_ENV
 
 from torchtitan_rl_ft.base.events.log import read_events
-from torchtitan_rl_ft.base.files import write_atomic
+from torchtitan_rl_ft.base.files import read_if_exists, write_atomic
 from torchtitan_rl_ft.base.host.ports import free_port
 from torchtitan_rl_ft.base.run_folder import RunFolder
 from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.job.chaos.orders import Orders
 from torchtitan_rl_ft.job.chaos.plan import parse_command
-from torchtitan_rl_ft.models.tiny import make_tiny_model
+from torchtitan_rl_ft.models.tiny import TinySpec, make_tiny_model
 
 ROOT = Path(__file__).parents[2]
 TOKEN = "trainer-test-token"
@@ -37,7 +37,7 @@ class TrainerRun:
 
     `launched`: groups are started by the trainer role itself, so that the death of one rank ends
     its group; else by the test. Each rank is a probe (tests/fakes/trainer_probe.py). `forked`: they
-    may start warm, in about a second.
+    may start warm, in about a second. `layers`: of the model; one is enough for most faults.
     """
 
     def __init__(
@@ -49,6 +49,7 @@ class TrainerRun:
         ranks: int = 1,
         launched: bool = False,
         forked: bool = False,
+        layers: int = 2,
         **keys,
     ) -> None:
         self.launched = launched
@@ -82,9 +83,10 @@ class TrainerRun:
         }
         self._values = values
         self.set(**keys)
-        make_tiny_model(self.run.model, 0)
+        make_tiny_model(self.run.model, 0, TinySpec(layers=layers))
         self.processes: dict[str, list[subprocess.Popen]] = {}
         self._read: dict[Path, tuple[int, list[dict]]] = {}
+        self._metrics_text, self._metrics = b"", []
         self.rank_env: dict[int, dict[str, str]] = {}
         """Environment of one rank of every group."""
 
@@ -189,6 +191,23 @@ class TrainerRun:
         names = [f"trainer-{g}" for g in range(self.groups)]
         self.start("host", "lighthouse", *names, host_args=host_args)
 
+    def start_together(self, host_args: tuple[str, ...] = ()) -> None:
+        """Start a new run whose first batch is sealed once all groups wait for it."""
+
+        def waiting() -> set[str]:
+            return {e["name"] for e in self.events("phase") if e["phase"] == "waiting_for_batch"}
+
+        (pause := self.run.path / "pause-host").touch()
+        self.start_all(host_args)
+        self.wait_for(lambda: len(waiting()) == self.groups, "all groups")
+        pause.unlink()
+
+    def end_host(self) -> None:
+        """After the last step, the host need not wait for late groups."""
+        (end := self.run.path / "end-host").touch()
+        assert self.wait_exit("host") == [0], self.logs()
+        end.unlink()
+
     def kill(self, name: str, signum: int = signal.SIGKILL) -> None:
         for process in self.processes.pop(name):
             if process.poll() is None:
@@ -240,8 +259,13 @@ class TrainerRun:
         self.wait_for(lambda: len(self.metrics()) >= step, f"step {step}")
 
     def metrics(self) -> list[dict]:
-        self._read.pop(self.run.metrics, None)  # a ledger may write it anew
-        return self._lines(self.run.metrics)
+        text = read_if_exists(self.run.metrics) or b""
+        text = text[: text.rfind(b"\n") + 1]
+        if not text.startswith(self._metrics_text):  # a ledger has written it anew
+            self._metrics_text, self._metrics = b"", []
+        self._metrics += map(json.loads, text[len(self._metrics_text) :].splitlines())
+        self._metrics_text = text
+        return list(self._metrics)
 
     def events(self, kind: str) -> list[dict]:
         return [e for e in self._lines(self.run.events) if e["kind"] == kind]

@@ -101,17 +101,10 @@ def second_step(path, groups, ranks, kill):
     keys = {"training__max_norm": 0.01}
     with TrainerRun(path, steps=2, groups=groups, ranks=ranks, forked=True, **keys) as run:
         run.env["PROBE_GRADIENTS"] = "2"
-        (path / "pause-host").touch()
         if kill:
             for rank in range(ranks):
                 run.order(groups - 1, "forward_backward", act="kill", rank=rank, step=2)
-        run.start_all()
-
-        def waiting():
-            return {e["name"] for e in run.events("phase") if e["phase"] == "waiting_for_batch"}
-
-        run.wait_for(lambda: len(waiting()) == groups, "all groups")
-        (path / "pause-host").unlink()
+        run.start_together()
         run.wait_for(lambda: 2 in run.probe(0) and len(run.metrics()) == 2, "step 2")
         return run.metrics()[1], load_file(path / "gradients-0.0-2.safetensors")
 

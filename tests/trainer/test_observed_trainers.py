@@ -27,21 +27,12 @@ def observed(tmp_path_factory):
             "comm__trace_buf_size": 200,
         }
         with TrainerRun(path, steps=STEPS, groups=2, forked=True, **keys) as run:
-            pause = run.run.path / "pause-host"  # until both are there: they begin together
-            pause.touch()
-            run.start_all()
-            names = {"trainer-0", "trainer-1"}
-            run.wait_for(lambda: {e["name"] for e in waiting(run)} == names, "both groups")
-            pause.unlink()
+            run.start_together()
             run.kill_at(1, "reduce", step=KILLED_AT)
             run.start("trainer-1")
             assert run.wait_exit("trainer-0") == [0], run.logs()
             assert run.wait_exit("trainer-1") == [0], run.logs()
         yield run, receiver
-
-
-def waiting(run):
-    return [e for e in run.events("phase") if e["phase"] == "waiting_for_batch"]
 
 
 @pytest.mark.timeout(240)

@@ -93,11 +93,8 @@ def test_a_kill_between_updates_changes_no_bit(tmp_path, keys):
         calm.start_all(host_args=BATCH)
         finish(calm, 0, 1)
     with TrainerRun(tmp_path / "killed", **layout) as run:
-        (pause := run.run.path / "pause-host").touch()
         run.order(1, "updated", act="kill", step=2, rank=1)
-        run.start_all(host_args=BATCH)
-        run.wait_for(lambda: len(waiting(run)) == 2, "both groups")
-        pause.unlink()
+        run.start_together(BATCH)
         run.wait_for(run.processes["trainer-1"][1].poll, "trainer-1 to die")
         run.kill("trainer-1")
         finish(run, 0)
@@ -106,10 +103,6 @@ def test_a_kill_between_updates_changes_no_bit(tmp_path, keys):
         for key in ("parameters", "optimizer"):
             assert run.probe(0, rank)[2][key] == calm.probe(0, rank)[2][key]
     assert_replayed(run, keys)
-
-
-def waiting(run):
-    return {e["name"] for e in run.events("phase") if e["phase"] == "waiting_for_batch"}
 
 
 @pytest.mark.parametrize(("backend", "experts"), [("spmd_types", 2), ("partial_dtensor", 1)])

@@ -32,10 +32,6 @@ def finish(run, *groups):
     return run
 
 
-def waiting(run):
-    return {e["name"] for e in run.events("phase") if e["phase"] == "waiting_for_batch"}
-
-
 def train(folder, **layout):
     model = {"model__flavor": "hf", "model__hf_assets_path": tiny(folder, tied=True)}
     with TrainerRun(folder / "run", steps=2, **layout, **model, **KEYS) as run:
@@ -69,10 +65,7 @@ def test_kills_between_updates_change_no_bit(tmp_path):
     with TrainerRun(tmp_path / "killed", **keys) as run:
         run.order(0, "updated", act="kill", step=5)
         run.order(1, "updated", act="kill", step=3, rank=1)
-        (pause := run.run.path / "pause-host").touch()
-        run.start_all(host_args=BATCH)
-        run.wait_for(lambda: len(waiting(run)) == 2, "both groups")
-        pause.unlink()
+        run.start_together(BATCH)
         for name, rank in (("trainer-1", 1), ("trainer-0", 0)):
             run.wait_for(run.processes[name][rank].poll, f"{name} to die")
             run.kill(name)
