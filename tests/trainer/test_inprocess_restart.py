@@ -21,7 +21,7 @@ def test_a_failed_step_restarts_in_process_until_that_is_used_up(tmp_path):
         "recovery__role_max_restarts": RESTARTS,
         "fault_tolerance__process_group_timeout_ms": 5000,
     }
-    with TrainerRun(tmp_path / "run", steps=4000, groups=2, **keys) as run:
+    with TrainerRun(tmp_path / "run", steps=4000, groups=2, forked=True, layers=1, **keys) as run:
         run.start_all(host_args=("--slow-s", "0.05"))
         together(run)
         pids = {name: run.processes[name][0].pid for name in ("trainer-0", "trainer-1")}

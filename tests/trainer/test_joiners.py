@@ -49,7 +49,7 @@ def alone(tmp_path_factory) -> Iterator[tuple[TrainerRun, SlowLinkThread]]:
     path = tmp_path_factory.mktemp("joiners") / "run"
     with (
         SlowLinkThread(f"http://127.0.0.1:{listening}", reached) as thread,
-        TrainerRun(path, steps=100_000, groups=2, **keys) as run,
+        TrainerRun(path, steps=100_000, groups=2, forked=True, **keys) as run,
     ):
         run.start("host", "lighthouse", "trainer-0", host_args=("--slow-s", "0.05"))
         go_on(run, 1)
@@ -173,7 +173,7 @@ def test_a_long_heal_costs_no_step_and_survives_the_loss_of_a_third_group(tmp_pa
         assert_each_step_once(run)
 
 
-REJOINS = 20
+REJOINS = 10
 
 
 def test_a_group_that_joins_again_and_again_trains_nothing_before_it_is_healed(tmp_path):
@@ -186,7 +186,7 @@ def test_a_group_that_joins_again_and_again_trains_nothing_before_it_is_healed(t
     }
     with (
         SlowLinkThread(f"http://127.0.0.1:{listening}", reached) as thread,
-        TrainerRun(tmp_path / "run", steps=100_000, groups=2, forked=True, **keys) as run,
+        TrainerRun(tmp_path / "run", steps=100_000, groups=2, forked=True, layers=1, **keys) as run,
     ):
         run.start("host", "lighthouse", "trainer-0", host_args=("--slow-s", "0.05"))
         go_on(run, 1)

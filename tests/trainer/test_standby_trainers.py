@@ -9,6 +9,7 @@ from trainer_run import TrainerRun, assert_each_step_once, assert_groups_equal
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(240)]
 
 IDLE_LOOK_S = 2.0
+QUICK = {"forked": True, "layers": 1}
 
 
 def cpu_s(processes):
@@ -17,8 +18,8 @@ def cpu_s(processes):
 
 
 def test_a_standby_of_two_ranks_waits_asleep_and_takes_a_lost_groups_place(tmp_path):
-    with TrainerRun(tmp_path / "run", steps=100_000, groups=2, ranks=2) as run:
-        run.start_all()
+    with TrainerRun(tmp_path / "run", steps=100_000, groups=2, ranks=2, **QUICK) as run:
+        run.start_together()
         run.start("standby-0")
         run.wait_for(lambda: run.ready("standby-0"), "the standby")
         waiting = run.processes["standby-0"]
@@ -50,11 +51,11 @@ def test_a_standby_of_two_ranks_waits_asleep_and_takes_a_lost_groups_place(tmp_p
 def test_without_a_living_group_a_standby_resumes_where_a_new_process_does(tmp_path):
     """The same step, and bitwise the same result of it, as in the first life."""
     path = tmp_path / "run"
-    with TrainerRun(path, steps=100_000, groups=1, checkpoint__interval=5) as run:
+    with TrainerRun(path, steps=100_000, groups=1, checkpoint__interval=5, **QUICK) as run:
         run.start_all()
         run.start("standby-0")
         run.wait_for(lambda: run.ready("standby-0"), "the standby")
-        for how in ("standby", "cold"):
+        for how in ("standby", "new process"):
             run.wait_step(len(run.metrics()) + 12)
             before = run.probe(0)
             run.kill("trainer-0")

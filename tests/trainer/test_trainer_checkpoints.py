@@ -107,7 +107,7 @@ def lives(tmp_path_factory):
         run.start_all()
         for group in (0, 1):
             assert run.wait_exit(f"trainer-{group}", 150) == [0], run.logs()
-        run.wait_exit("host")
+        run.end_host()
         yield lives
 
 
@@ -212,7 +212,7 @@ def test_batches_stay_until_an_asynchronous_save_is_durable_and_a_full_disk_lose
         "optimizer__name": "SGD",
         "recovery__save_optimizer": False,
     }
-    with TrainerRun(tmp_path / "run", steps=400, groups=1, **keys) as run:
+    with TrainerRun(tmp_path / "run", steps=400, groups=1, forked=True, **keys) as run:
         gate = run.run.path / "slow-disk"
         gate.touch()
         run.start_all()

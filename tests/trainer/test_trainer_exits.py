@@ -34,7 +34,7 @@ def two_lives(tmp_path_factory):
     keys |= {"checkpoint__interval": 2, "checkpoint__async_mode": "async"}
     keys |= {"recovery__exit_signal_handler": True}
     path = tmp_path_factory.mktemp("two_lives") / "run"
-    with TrainerRun(path, steps=2000, groups=1, ranks=2, **keys) as run:
+    with TrainerRun(path, steps=2000, groups=1, ranks=2, forked=True, **keys) as run:
         run.start_all()
         run.wait_step(5)
         for _ in range(2):
@@ -105,7 +105,7 @@ def test_one_group_leaves_at_a_boundary_and_comes_back_while_the_other_goes_on(t
     """What a scheduler of per-group jobs does: it ends one with SIGTERM, and starts it again for
     its exit code."""
     keys = {"recovery__exit_signal_handler": True}
-    with TrainerRun(tmp_path / "run", steps=4000, groups=2, forked=True, **keys) as run:
+    with TrainerRun(tmp_path / "run", steps=4000, groups=2, forked=True, layers=1, **keys) as run:
         run.start_all()
         run.wait_for(lambda: run.metrics() and run.metrics()[-1]["participants"] == 2, "both")
         survivor = run.processes["trainer-0"][0].pid

@@ -92,7 +92,7 @@ def test_one_steps_gradient_does_not_depend_on_the_layout(two_groups, tmp_path, 
 def test_stop_and_resume_goes_on_with_the_same_batches(tmp_path):
     """All trainers and the ledger's process end; the checkpoint and the journal go on."""
     keys = {"fault_tolerance__min_replica_size": 2, "checkpoint__interval": 5}
-    with TrainerRun(tmp_path / "run", steps=30, groups=2, **keys) as run:
+    with TrainerRun(tmp_path / "run", steps=30, groups=2, forked=True, layers=1, **keys) as run:
         run.start_all(host_args=("--slow-s", "0.1"))
         run.wait_for(lambda: len(run.events("checkpoint")) >= 2, "two checkpoints")
         for name in ("trainer-0", "trainer-1", "host", "lighthouse"):

@@ -56,6 +56,7 @@ def know_trainers(run: TrainerRun) -> None:
 def test_a_failing_sum_and_a_full_disk_cost_an_attempt_and_a_checkpoint(tmp_path: Path) -> None:
     folder = tmp_path / "run"
     keys = {
+        "forked": True,
         "checkpoint__interval": 3,
         "checkpoint__keep_latest_k": 2,
         "fault_tolerance__process_group_timeout_ms": 6000,  # no other refusal on a busy machine
