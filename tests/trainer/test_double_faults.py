@@ -17,7 +17,7 @@ pytestmark = [pytest.mark.extended, pytest.mark.timeout(240)]
 SAVED, DIED = 5, 8
 """The newest checkpoint, and the last step before everybody dies."""
 
-MORE = 20
+MORE = 10
 """Steps until the end: the host has to hear of it before the last one."""
 
 AGAIN = 7

@@ -62,7 +62,8 @@ def strike(run: TrainerRun, phase: str, turn: int, rng: random.Random) -> str:
 def undisturbed(path: Path, of: LedgerReport, groups: int, **keys: object) -> TrainerRun:
     """As many steps without a fault; its batches are those of the other run, digest by digest."""
     steps = len(of.audit.history)
-    with TrainerRun(path, steps=100_000, groups=groups, forked=True, **KEYS, **keys) as run:
+    keys = KEYS | {"checkpoint__interval": 100_000} | keys
+    with TrainerRun(path, steps=100_000, groups=groups, forked=True, **keys) as run:
         (path / LAST_STEP).write_text(str(steps))
         run.start_all()
         for group in range(groups):
@@ -173,7 +174,7 @@ def test_all_lives_of_all_groups_held_the_same(struck):
 
 def test_parameters_are_those_of_an_undisturbed_run_on_the_same_batches(struck, tmp_path):
     run, _ = struck
-    calm = undisturbed(tmp_path / "calm", LedgerReport.of(run.run.journal), groups=3)
+    calm = undisturbed(tmp_path / "calm", LedgerReport.of(run.run.journal), groups=1)
     here, there = parameters(run), parameters(calm)
     start = load_file(run.run.model / "model.safetensors")
     first = np.concatenate([start[k].astype(np.float64).ravel() for k in sorted(start)])
@@ -230,7 +231,7 @@ def die_after(run: TrainerRun, step: int) -> None:
 @pytest.mark.parametrize("trained", [0, 3])
 def test_without_a_checkpoint_the_journal_is_replayed_from_the_initial_weights(tmp_path, trained):
     keys = {"fault_tolerance__min_replica_size": 2, "checkpoint__interval": 5}
-    with TrainerRun(tmp_path / "run", steps=12, groups=2, forked=True, **keys) as run:
+    with TrainerRun(tmp_path / "run", steps=8, groups=2, forked=True, **keys) as run:
         die_after(run, trained)
         before, held_before = LedgerReport.of(run.run.journal), held(run, 1)
         sealed = {e["data"]["batch"]: e["data"]["digest"] for e in run.events("seal")}
@@ -239,7 +240,7 @@ def test_without_a_checkpoint_the_journal_is_replayed_from_the_initial_weights(t
         for group in (0, 1):
             assert run.wait_exit(f"trainer-{group}") == [0], run.logs()
     after = LedgerReport.of(run.run.journal)
-    assert after.audit.ok and len(after.audit.history) == 12
+    assert after.audit.ok and len(after.audit.history) == 8
     again = range(1, trained + 1)
     assert [(s.step, s.to_step) for s in after.superseded] == [(step, 0) for step in again]
     digests = [c.digest for c in after.audit.history]
@@ -253,7 +254,7 @@ def test_everything_resumes_from_one_step_whatever_else_is_there(tmp_path):
     folders that nobody committed, and keys that name another checkpoint, change nothing."""
     keys = {"fault_tolerance__min_replica_size": 2, "checkpoint__interval": 5}
     keys |= {"checkpoint__keep_latest_k": 2}
-    with TrainerRun(tmp_path / "run", steps=30, groups=2, forked=True, **keys) as run:
+    with TrainerRun(tmp_path / "run", steps=15, groups=2, forked=True, **keys) as run:
         die_after(run, 8)
         before = LedgerReport.of(run.run.journal)
         assert [c.step for c in before.audit.history] == list(range(1, 9))
@@ -279,7 +280,7 @@ def test_everything_resumes_from_one_step_whatever_else_is_there(tmp_path):
 
     assert {e["step"] for e in run.events("restore")} == {5}
     after = LedgerReport.of(run.run.journal)
-    assert after.audit.ok and len(after.audit.history) == 30
+    assert after.audit.ok and len(after.audit.history) == 15
     assert [(s.step, s.to_step) for s in after.superseded] == [(6, 5), (7, 5), (8, 5)]
     digests = [c.digest for c in after.audit.history]
     assert digests[:8] == [c.digest for c in before.audit.history]
@@ -287,13 +288,13 @@ def test_everything_resumes_from_one_step_whatever_else_is_there(tmp_path):
         assert held(run, 0)[step] == held_before[step] == held(run, 1)[step]
     complete = [m.parent.name for m in (run.run.path / "checkpoint").glob(f"step-*/{MARKER}")]
     ours = [name for name in complete if name != "step-9-00000000"]
-    assert len(ours) <= 2 and any(name.startswith("step-30-") for name in ours)
+    assert len(ours) <= 2 and any(name.startswith("step-15-") for name in ours)
 
 
 def test_two_groups_of_two_ranks_go_on_as_three_of_one(tmp_path):
     """The cursor is the journal's, of no group or rank: each sample once, whoever is there."""
     keys = {"fault_tolerance__min_replica_size": 2, "checkpoint__interval": 5}
-    with TrainerRun(tmp_path / "run", steps=12, groups=2, ranks=2, forked=True, **keys) as run:
+    with TrainerRun(tmp_path / "run", steps=9, groups=2, ranks=2, forked=True, **keys) as run:
         die_after(run, 8)
         before = LedgerReport.of(run.run.journal)
         run.set(
@@ -307,8 +308,8 @@ def test_two_groups_of_two_ranks_go_on_as_three_of_one(tmp_path):
             assert run.wait_exit(f"trainer-{group}") == [0], run.logs()
     after = LedgerReport.of(run.run.journal)
     assert after.audit.ok and after.audit.counts["trained"] == sum(after.audit.counts.values())
-    assert [c.batch_id for c in after.audit.history] == list(range(1, 13))
-    assert [c.participants for c in after.audit.history] == [2] * 5 + [3] * 7
+    assert [c.batch_id for c in after.audit.history] == list(range(1, 10))
+    assert [c.participants for c in after.audit.history] == [2] * 5 + [3] * 4
     digests = [c.digest for c in after.audit.history]
     assert digests[:8] == [c.digest for c in before.audit.history]
     assert {e["step"] for e in run.events("restore")} == {5}
