@@ -14,15 +14,8 @@ from torchtitan_rl_ft.base.files import write_atomic
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(240)]
 
 
-def arm(run: TrainerRun, participants: int, *faults: dict) -> int:
-    """Once so many groups train, let `faults` happen `after` so many steps. Returns the step."""
-    run.wait_for(
-        lambda: bool(run.metrics()) and run.metrics()[-1]["participants"] == participants, "groups"
-    )
-    now = run.metrics()[-1]["step"]
-    made = [{**f, "step": now + f.pop("after")} for f in faults]
-    write_atomic(run.run.path / "faults.json", json.dumps(made).encode())
-    return now
+def arm(run: TrainerRun, *faults: dict) -> None:
+    write_atomic(run.run.path / "faults.json", json.dumps(faults).encode())
 
 
 def test_a_spike_is_told_with_its_rank_and_a_flipped_bit_is_found_and_healed(tmp_path):
@@ -32,41 +25,39 @@ def test_a_spike_is_told_with_its_rank_and_a_flipped_bit_is_found_and_healed(tmp
         "recovery__suspect_gradient_factor": 0,  # or the spike would be computed again
         "recovery__replica_hash_interval": 5,
     }
-    with TrainerRun(tmp_path / "run", steps=90, groups=2, forked=True, **keys) as run:
-        run.start_all(host_args=("--slow-s", "0.15"))
-        flip = {"kind": "flip", "replica": 1, "after": 12}
-        spike = {"kind": "scale", "replica": 1, "after": 22, "factor": 1e3, "plus": 1e3, "times": 1}
-        now = arm(run, 2, flip, spike)
-        assert now < 60, "all groups were there in time"
+    with TrainerRun(tmp_path / "run", steps=28, groups=2, forked=True, **keys) as run:
+        flip = {"kind": "flip", "replica": 1, "step": 13}
+        spike = {"kind": "scale", "replica": 1, "step": 24, "factor": 1e3, "plus": 1e3, "times": 1}
+        arm(run, flip, spike)
+        run.start_together()
         assert run.wait_exit("trainer-0") + run.wait_exit("trainer-1") == [0, 0], run.logs()
         anomalies = run.events("anomaly")
         # The first step from then on in which group 1 took part; it may have been late for one.
         taken = (m["step"] for m in run.metrics() if m["participants"] == 2)
-        assert {e["step"] for e in anomalies} == {next(s for s in taken if s >= now + 22)}
+        assert {e["step"] for e in anomalies} == {next(s for s in taken if s >= 24)}
         assert {e["data"]["what"] for e in anomalies} == {"loss", "gradient norm"}
         assert {e["data"]["place"] for e in anomalies} == {"group 1, rank 0"}
         assert all(e["data"]["parameter"] for e in anomalies)
         found = [e for e in run.events("fault") if "differ" in e["cause"]]
-        compared = now + 11  # the step whose weights were flipped
+        compared = 12  # the step whose weights were flipped
         assert [e["step"] for e in found] == [compared]
         assert found[0]["data"]["groups"] == ["torchtitan_ft_00001"]
         assert any(e["name"] == "trainer-1" and e["step"] == compared for e in run.events("heal"))
-        assert run.probe(0)[90]["parameters"] == run.probe(1)[90]["parameters"]
-        assert [m["step"] for m in run.metrics()] == list(range(1, 91))
+        assert run.probe(0)[28]["parameters"] == run.probe(1)[28]["parameters"]
+        assert steps_of(run) == list(range(1, 29))
 
 
 def test_a_group_that_computes_wrong_results_again_and_again_is_named_and_goes(tmp_path):
     keys = {"recovery__rerun_mode": "validate_results"}
-    with TrainerRun(tmp_path / "run", steps=90, groups=3, forked=True, **keys) as run:
-        run.start_all(host_args=("--slow-s", "0.15"))
-        once = {"kind": "scale", "replica": 1, "after": 3, "factor": 1.5, "times": 1}
-        always = {"kind": "scale", "replica": 2, "after": 8, "factor": 1.5}
-        now = arm(run, 3, once, always)
-        assert now < 70, "all groups were there in time"
+    with TrainerRun(tmp_path / "run", steps=10, groups=3, forked=True, **keys) as run:
+        once = {"kind": "scale", "replica": 1, "step": 3, "factor": 1.5, "times": 1}
+        always = {"kind": "scale", "replica": 2, "step": 8, "factor": 1.5}
+        arm(run, once, always)
+        run.start_together()
         assert run.wait_exit("trainer-2") == [ExitCode.WRONG_RESULT], run.logs()
         assert run.wait_exit("trainer-0") + run.wait_exit("trainer-1") == [0, 0], run.logs()
         told = {
-            (e["step"] - now, e["data"]["verdict"], e["data"]["subject"])
+            (e["step"], e["data"]["verdict"], e["data"]["subject"])
             for e in run.events("fault")
             if "verdict" in e["data"]
         }
@@ -74,8 +65,8 @@ def test_a_group_that_computes_wrong_results_again_and_again_is_named_and_goes(t
             (3, "transient_error", "torchtitan_ft_00001"),
             (8, "persistent_error", "torchtitan_ft_00002"),
         }
-        assert [m["step"] for m in run.metrics()] == list(range(1, 91))
-        assert run.probe(0)[90]["parameters"] == run.probe(1)[90]["parameters"]
+        assert steps_of(run) == list(range(1, 11))
+        assert run.probe(0)[10]["parameters"] == run.probe(1)[10]["parameters"]
 
 
 NAN_STEP = 3
@@ -85,7 +76,7 @@ KEEP_ALL = {"checkpoint__interval": 1, "checkpoint__keep_latest_k": 0, "metrics_
 
 def end_at(run: TrainerRun, fault: dict, code: int) -> None:
     """Everything ends by the fault, and nothing of its step or a later one is left."""
-    write_atomic(run.run.path / "faults.json", json.dumps([fault]).encode())
+    arm(run, fault)
     run.start_all()
     if code == ExitCode.NUMERIC:
         assert run.wait_exit("trainer-0") == [SECOND_OPINION] * run.ranks, run.logs()
