@@ -13,7 +13,11 @@ from torchtitan_rl_ft.trainer.step.attempt import RECALLED
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(300)]
 
 PASS_S = 12
-KEYS = {"training__local_batch_size": 1, "fault_tolerance__process_group_timeout_ms": 60_000}
+KEYS = {
+    "layers": 1,
+    "training__local_batch_size": 1,
+    "fault_tolerance__process_group_timeout_ms": 60_000,
+}
 
 
 @contextlib.contextmanager

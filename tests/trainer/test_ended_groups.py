@@ -15,6 +15,7 @@ from trainer_run import TrainerRun, assert_each_step_once, assert_groups_equal
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(300)]
 
 KEYS = {
+    "layers": 1,
     "fault_tolerance__heartbeat_timeout_ms": 50_000,
     "fault_tolerance__process_group_timeout_ms": 50_000,
     "fault_tolerance__join_timeout_ms": 50_000,

@@ -26,7 +26,7 @@ WAIT_S = 40
 class FencedRun(TrainerRun):
     def __init__(self, path: Path, **keys) -> None:
         timeouts = {"fault_tolerance__process_group_timeout_ms": 50_000}
-        super().__init__(path, steps=100_000, groups=2, forked=True, **timeouts, **keys)
+        super().__init__(path, steps=100_000, groups=2, forked=True, layers=1, **timeouts, **keys)
         self.epochs: dict[str, str] = {}
 
     def start_group(self, name: str, **env: str) -> None:

@@ -71,7 +71,8 @@ def three_groups(tmp_path_factory) -> Iterator[tuple[TrainerRun, list[tuple[str,
     started again. With it the stalls: point, groups left, seconds."""
     keys = {
         "fault_tolerance__process_group_timeout_ms": GROUP_TIMEOUT_MS,
-        "checkpoint__interval": 10,
+        "layers": 1,
+        "checkpoint__interval": 5,
         "checkpoint__keep_latest_k": 0,
     }
     stalls = []
@@ -119,7 +120,7 @@ def test_the_duty_of_saving_moves_and_each_checkpoint_is_complete(three_groups):
     assert len(written) == len(set(written))
     for event in run.events("checkpoint"):
         path, token = run.run.path / event["data"]["path"], event["data"]["token"]
-        assert event["step"] % 10 == 0
+        assert event["step"] % 5 == 0
         assert flaw(path, event["step"], token) is None
 
 
@@ -140,6 +141,7 @@ def test_groups_of_two_ranks_survive_the_loss_of_either_rank(tmp_path):
     keys = {
         "fault_tolerance__process_group_timeout_ms": GROUP_TIMEOUT_MS,
         "checkpoint__enable": "false",
+        "layers": 1,
     }
     keys["rollout__journal"] = "false"  # checked only: the host keeps a journal
     with TrainerRun(tmp_path / "run", steps=100_000, groups=2, ranks=2, forked=True, **keys) as run:
