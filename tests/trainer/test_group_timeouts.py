@@ -9,7 +9,7 @@ from trainer_run import TrainerRun
 
 from torchtitan_rl_ft.base.exit_codes import ExitCode
 
-pytestmark = [pytest.mark.extended, pytest.mark.alone, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.extended, pytest.mark.alone, pytest.mark.light, pytest.mark.timeout(240)]
 
 TRAIN_TIMEOUT_S = 3
 STALL_S = 6

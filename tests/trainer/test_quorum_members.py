@@ -18,7 +18,7 @@ from torchtitan_rl_ft.config.sections import FaultToleranceSection
 from torchtitan_rl_ft.job.chaos.proxy import ProxyThread
 from torchtitan_rl_ft.job.roles.lighthouse import start_server
 
-pytestmark = [pytest.mark.extended, pytest.mark.alone, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.extended, pytest.mark.alone, pytest.mark.light, pytest.mark.timeout(120)]
 
 SCRIPT = Path(__file__).parents[1] / "fakes" / "quorum_member.py"
 LIMIT_S = 25.0

@@ -7,10 +7,11 @@ import pytest
 from trainer_run import TrainerRun, assert_each_step_once, assert_groups_equal
 from watching import watched
 
-pytestmark = [pytest.mark.extended, pytest.mark.alone, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.extended, pytest.mark.alone, pytest.mark.light, pytest.mark.timeout(300)]
 
 SILENCE_S, PHASE_S = 6, 9
 KEYS = {
+    "layers": 1,
     "recovery__rank_silence_timeout_s": SILENCE_S,
     "recovery__enable_ft_package": True,
     "recovery__phase_timeouts": f'["reduce={PHASE_S}"]',
