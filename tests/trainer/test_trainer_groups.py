@@ -16,6 +16,7 @@ pytestmark = [pytest.mark.extended, pytest.mark.timeout(240)]
 def two_groups(tmp_path_factory):
     """A finished run of two groups of one rank: inspected by several tests, yardstick of others."""
     keys = {"fault_tolerance__min_replica_size": 2, "rollout__save_debug_train_data": TRAINED}
+    keys["rl__kl_coef"] = 0.1  # the term has no gradient in the first step
     path = tmp_path_factory.mktemp("two_groups") / "run"
     with TrainerRun(path, steps=12, groups=2, forked=True, **keys) as run:
         run.env["PROBE_GRADIENTS"] = "1"
@@ -156,11 +157,7 @@ def test_a_sum_that_fails_on_one_rank_refuses_the_step_everywhere_once(tmp_path)
     assert ends[0] == ends[1]
 
 
-def test_the_kl_term_is_zero_at_the_reference_and_grows_away_from_it(tmp_path):
-    keys = {"rl__kl_coef": 0.1}
-    with TrainerRun(tmp_path / "run", steps=4, groups=1, forked=True, **keys) as run:
-        run.start_all()
-        assert run.wait_exit("trainer-0") == [0], run.logs()
-        kl = [m["kl/mean"] for m in run.metrics()]
-        assert kl[0] == pytest.approx(0.0, abs=1e-9)
-        assert kl[-1] > 1e-5
+def test_the_kl_term_is_zero_at_the_reference_and_grows_away_from_it(two_groups):
+    kl = [m["kl/mean"] for m in two_groups.metrics()]
+    assert kl[0] == pytest.approx(0.0, abs=1e-9)
+    assert kl[3] > 1e-5
