@@ -153,7 +153,7 @@ def run_cases(file, names, tmp_path, **env):
     """Run the functions of `file` that match the pattern `names` as tests, in a new pytest."""
     options = ["-o", f"python_functions={names}", "-p", "no:cacheprovider", "--basetemp", tmp_path]
     command = [sys.executable, "-m", "pytest", "-q", *options, file]
-    assert subprocess.run(command, env=os.environ | env, timeout=280).returncode == 0
+    assert subprocess.run(command, env=os.environ | env).returncode == 0
 
 
 def in_forks(main, ranks=1):

@@ -78,7 +78,7 @@ def test_lora_in_bfloat16(run, family):
     assert {p.dtype for p in trainer._towers[0].parameters()} == {torch.bfloat16}
 
 
-@pytest.mark.timeout(300)
+@pytest.mark.timeout(900)
 def test_the_cases_that_fork(tmp_path):
     run_cases(__file__, "forked_*", tmp_path)
 

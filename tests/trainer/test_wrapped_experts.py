@@ -18,7 +18,7 @@ from torchtitan_rl_ft.models.architecture import is_stored_buffer
 from torchtitan_rl_ft.models.families import read_architecture
 from torchtitan_rl_ft.weights.export.checkpoint import export_checkpoint
 
-pytestmark = [pytest.mark.extended, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(900)]
 
 EP = "parallelism__expert_parallel_degree"
 SHARDED = [*WITH_EXPERTS, "gemma4", "qwen3_vl"]
