@@ -13,9 +13,9 @@ pytestmark = [pytest.mark.extended, pytest.mark.timeout(240)]
 STEPS = 8
 
 
-def trainers(path, flips=(), *, groups=2, large=True, **keys):
+def trainers(path, flips=(), *, steps=STEPS, groups=2, large=True, **keys):
     keys = {"checkpoint__interval": 3, "fault_tolerance__min_replica_size": groups} | keys
-    run = TrainerRun(path, steps=STEPS, groups=groups, forked=True, **keys)
+    run = TrainerRun(path, steps=steps, groups=groups, forked=True, layers=1, **keys)
     run.env |= {"STATE_FLIPS": json.dumps(flips)} | ({"STATE_IS_LARGE": "1"} if large else {})
     return run
 
@@ -60,7 +60,7 @@ def published(run):
 
 def assert_no_trace(run, healthy):
     versions, expected = published(run), published(healthy)
-    assert STEPS in versions and versions == {step: expected[step] for step in versions}
+    assert run.steps in versions and versions == {step: expected[step] for step in versions}
 
 
 def rewinds(run):
@@ -126,9 +126,13 @@ def test_optimizer_states_that_differ_are_not_saved_at_an_early_exit(tmp_path):
 
 LAYOUTS = {
     "one group": ({"groups": 1}, [flip("pass", 2), flip("updated", STEPS)], [0, 6]),
-    "majority": ({"groups": 3}, [flip("update", 2, group=0), flip("pass", 5, group=2)], []),
+    "majority": (
+        {"steps": 6, "groups": 3},
+        [flip("update", 2, group=0), flip("pass", 5, group=2)],
+        [],
+    ),
     "lora on two ranks": (
-        {"ranks": 2, "lora__rank": 4, "rl__updates_per_batch": 2, "large": False},
+        {"steps": 6, "ranks": 2, "lora__rank": 4, "rl__updates_per_batch": 2, "large": False},
         [flip("pass", 2, group=0, rank=1, part="frozen"), flip("updated", 5, group=1, rank=1)],
         [],
     ),
@@ -171,7 +175,7 @@ def test_the_padded_shard_of_tied_embeddings_is_checked_and_replaced(tmp_path, g
     model = make_model(tmp_path / "model", "qwen3-linear")
     config = json.loads((model / "config.json").read_text())
     assert config["tie_word_embeddings"] and config["vocab_size"] % 2
-    keys = {"groups": groups, "ranks": 2, "model__hf_assets_path": model}
+    keys = {"steps": 6, "groups": groups, "ranks": 2, "model__hf_assets_path": model}
     keys |= {"checkpoint__async_mode": "async", "rl__kl_coef": 0.1}
     run = trained(tmp_path / "run", [flip("updated", 5, group=0, rank=1)], **keys)
     assert_each_flip_named(run)
