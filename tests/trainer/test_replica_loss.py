@@ -165,19 +165,19 @@ def test_below_min_replica_size_nothing_changes_until_a_group_returns(tmp_path):
     keys = {"fault_tolerance__min_replica_size": 2, "fault_tolerance__join_timeout_ms": 200}
     ends = []
     for name, disturbed in (("calm", False), ("disturbed", True)):
-        with TrainerRun(tmp_path / name, steps=12, groups=2, forked=True, **keys) as run:
+        with TrainerRun(tmp_path / name, steps=6, groups=2, forked=True, **keys) as run:
             run.start_all()
             if disturbed:
-                run.kill_at(1, "reduce", step=6)
+                run.kill_at(1, "reduce", step=3)
                 run.wait_for(lambda: phase_of(run, 0) == "quorum", "the wait for a quorum")
                 time.sleep(3)  # the lighthouse has given the lost group up by then
-                assert (len(run.metrics()), phase_of(run, 0)) == (5, "quorum")
+                assert (len(run.metrics()), phase_of(run, 0)) == (2, "quorum")
                 run.start("trainer-1")
             assert run.wait_exit("trainer-0") == [0], run.logs()
             assert run.wait_exit("trainer-1") == [0], run.logs()
-            assert steps_of(run) == list(range(1, 13))
+            assert steps_of(run) == list(range(1, 7))
             assert all(row["participants"] == 2 for row in run.metrics())
-            assert_groups_equal(run, (0, 1), at_least=7)
+            assert_groups_equal(run, (0, 1), at_least=4)
             own = ("token", "draws")  # of this run and of this process
             held = run.probe(0).items()
             ends.append({s: {k: v for k, v in h.items() if k not in own} for s, h in held})

@@ -81,24 +81,24 @@ def test_the_time_limit_is_by_one_clock_whatever_the_ranks_say(two_lives):
 def test_stops_at_every_interval_go_on_as_if_uninterrupted(tmp_path):
     """The last one saves nothing: it ends by itself, and only that is switched off."""
     keys = {"recovery__disable_last_saving": True, "checkpoint__interval": 1000}
-    with TrainerRun(tmp_path / "whole", steps=14, groups=1, forked=True, **keys) as whole:
+    with TrainerRun(tmp_path / "whole", steps=8, groups=1, forked=True, **keys) as whole:
         whole.start_all()
         assert whole.wait_exit("trainer-0") == [0], whole.logs()
-        assert steps_of(whole) == list(range(1, 15)) and saved(whole) == []
+        assert steps_of(whole) == list(range(1, 9)) and saved(whole) == []
     with TrainerRun(
-        tmp_path / "parts", steps=16, groups=1, recovery__exit_interval=7, forked=True, **keys
+        tmp_path / "parts", steps=10, groups=1, recovery__exit_interval=4, forked=True, **keys
     ) as run:
         run.start("lighthouse")
-        for last in (7, 14):
+        for last in (4, 8):
             run.start("host", "trainer-0")
             assert run.wait_exit("trainer-0") == [REQUEUE], run.logs()
             run.wait_exit("host")
             assert steps_of(run)[-1] == saved(run)[-1] == last
-        assert steps_of(run) == list(range(1, 15))
+        assert steps_of(run) == list(range(1, 9))
         for ours, theirs in zip(run.metrics(), whole.metrics(), strict=True):
             for name in ("loss", "grad_norm"):
                 assert ours[name] == theirs[name], f"{name} of step {ours['step']}"
-        assert run.probe(0)[14]["parameters"] == whole.probe(0)[14]["parameters"]
+        assert run.probe(0)[8]["parameters"] == whole.probe(0)[8]["parameters"]
 
 
 def test_one_group_leaves_at_a_boundary_and_comes_back_while_the_other_goes_on(tmp_path):

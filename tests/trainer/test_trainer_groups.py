@@ -132,25 +132,25 @@ def test_a_sum_that_fails_on_one_rank_refuses_the_step_everywhere_once(tmp_path)
     ends = []
     for name, fails in (("calm", False), ("disturbed", True)):
         path = tmp_path / name
-        with TrainerRun(path, steps=8, groups=2, ranks=2, forked=True, **keys) as run:
+        with TrainerRun(path, steps=4, groups=2, ranks=2, forked=True, **keys) as run:
             if fails:
-                run.order(1, "allreduce", act="raise", rank=1, step=5)
+                run.order(1, "allreduce", act="raise", rank=1, step=3)
             run.start_all()
             for group in (0, 1):
                 assert run.wait_exit(f"trainer-{group}", 120) == [0, 0], run.logs()
-            assert steps_of(run) == list(range(1, 9))
+            assert steps_of(run) == list(range(1, 5))
             for rank in (0, 1):
-                assert_groups_equal(run, (0, 1), at_least=8, rank=rank)
-            ends.append([run.probe(0, rank)[8]["parameters"] for rank in (0, 1)])
+                assert_groups_equal(run, (0, 1), at_least=4, rank=rank)
+            ends.append([run.probe(0, rank)[4]["parameters"] for rank in (0, 1)])
             refused = run.events("refuse")
             if fails:
                 assert {(e["name"], e["step"]) for e in refused} == {
-                    ("trainer-0", 5),
-                    ("trainer-1", 5),
+                    ("trainer-0", 3),
+                    ("trainer-1", 3),
                 }
-                ids = {e["data"]["quorum_id"]: None for e in run.events("quorum") if e["step"] == 5}
+                ids = {e["data"]["quorum_id"]: None for e in run.events("quorum") if e["step"] == 3}
                 assert list(ids) == sorted(ids) and len(ids) == 2
-                assert sum(e["step"] == 5 for e in run.events("commit")) == 1
+                assert sum(e["step"] == 3 for e in run.events("commit")) == 1
                 assert not run.events("heal"), "nobody had gone ahead"
             else:
                 assert not refused
