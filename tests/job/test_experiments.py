@@ -18,7 +18,7 @@ from torchtitan_rl_ft.base.run_folder import CALLER_ENV, CALLER_ID_ENV, RunFolde
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved, resolve
 from torchtitan_rl_ft.config.schema.keys import load_schema
-from torchtitan_rl_ft.job import setup
+from torchtitan_rl_ft.job import run_lock, setup
 from torchtitan_rl_ft.job.experiment import shapes_learning
 from torchtitan_rl_ft.job.preflight.inputs import opened
 from torchtitan_rl_ft.job.roles import supervisor
@@ -330,7 +330,7 @@ def test_only_its_owner_can_read_a_new_run_folder():
         Path(name).mkdir()
         Path(name).chmod(0o755)
     for name, mode in {"a/new": 0o700, "empty": 0o700, "used": 0o755}.items():
-        with setup.exclusive(RunFolder(name)):
+        with run_lock.exclusive(RunFolder(name)):
             assert stat.S_IMODE(Path(name).stat().st_mode) == mode
     assert cli.main(["rollback", "run", f"--to-step={SAVED}", "--into=copy"]) == 0
     assert stat.S_IMODE(Path("copy").stat().st_mode) == 0o700

@@ -24,7 +24,7 @@ from torchtitan_rl_ft.config.derived import homes
 from torchtitan_rl_ft.config.derived.session_identity import identify
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved, resolve
-from torchtitan_rl_ft.job import setup
+from torchtitan_rl_ft.job import run_lock, setup
 from torchtitan_rl_ft.job.resuming import Resume
 from torchtitan_rl_ft.job.rollback import applying
 from torchtitan_rl_ft.job.session import Session
@@ -150,7 +150,7 @@ def test_into_and_a_dry_run_change_no_byte_of_the_original(run, command):
     ],
 )
 def test_bad_input_changes_nothing(run, command, words, message):
-    (run / setup.LOCK_FILE).touch()
+    (run / run_lock.LOCK_FILE).touch()
     before = content(run.parent)
     assert message in command("rollback", *words.split(), code=2)
     assert content(run.parent) == before
@@ -170,7 +170,7 @@ def test_damage_is_found_before_anything_is_discarded(run, command, pattern, mes
         upgrade(RunFolder(run))
     (file,) = run.glob(pattern)
     file.write_bytes(b"\xff" + file.read_bytes()[1:])
-    (run / setup.LOCK_FILE).touch()
+    (run / run_lock.LOCK_FILE).touch()
     before = content(run)
     assert message in command("rollback", run, "--to-step", 5, code=2)
     assert content(run) == before
@@ -178,13 +178,13 @@ def test_damage_is_found_before_anything_is_discarded(run, command, pattern, mes
 
 def test_a_job_and_a_rollback_exclude_each_other(run, command):
     folder = RunFolder(run)
-    with setup.exclusive(folder):
-        (run / setup.LOCK_FILE).write_text("node-7")
+    with run_lock.exclusive(folder):
+        (run / run_lock.LOCK_FILE).write_text("node-7")
         for more in ([], ["--into", "new"]):
             assert "a job on node-7" in command("rollback", run, "--to-step", 4, *more, code=2)
     for to_write in (True, False):
         with applying.stopped(folder, to_write=to_write), pytest.raises(ConfigError):
-            setup.exclusive(folder).__enter__()
+            run_lock.exclusive(folder).__enter__()
     folder.register("lighthouse", "")
     assert "the role lighthouse is running" in command("rollback", run, "--to-step", 4, code=2)
 
@@ -263,7 +263,7 @@ def state(command, run):
 
 
 def test_a_kill_at_any_point_leaves_the_run_before_or_after(run, command):
-    (run / setup.LOCK_FILE).touch()
+    (run / run_lock.LOCK_FILE).touch()
     upgrade(RunFolder(run))  # tests/upgrade/ kills the migration
     Journal.open(run / "journal", events=EventList()).close()
     shutil.copytree(run, "backup")

@@ -26,7 +26,7 @@ from torchtitan_rl_ft.base.events.types import decode
 from torchtitan_rl_ft.base.run_folder import RunFolder
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved, resolve
-from torchtitan_rl_ft.job import setup
+from torchtitan_rl_ft.job import run_lock
 from torchtitan_rl_ft.job.mirror import store
 from torchtitan_rl_ft.job.mirror.background import BackgroundMirror
 from torchtitan_rl_ft.job.mirror.capture import JOURNAL
@@ -47,7 +47,7 @@ from torchtitan_rl_ft.reports.health import HealthLimits, health
 from torchtitan_rl_ft.reports.prometheus import exposition
 from torchtitan_rl_ft.reports.redaction import Redactor
 from torchtitan_rl_ft.reports.status_json import status_json
-from torchtitan_rl_ft.rollout.episode_state import End
+from torchtitan_rl_ft.rollout.episode_end import End
 from torchtitan_rl_ft.serving.joining.ticket import JoinKey
 from torchtitan_rl_ft.supervisor.outcome import JobOutcome
 from torchtitan_rl_ft.task.rewards.scores import Score
@@ -229,7 +229,7 @@ def test_a_copy_is_another_run_and_a_moved_run_is_not(scene):
     for folder, action in itertools.product(("copy", "into"), (scene.start, scene.upload)):
         with pytest.raises((ConfigError, MirrorError), match="holds another run"):
             action(folder)
-    with setup.exclusive(RunFolder("run")), pytest.raises(ConfigError, match="is running in"):
+    with run_lock.exclusive(RunFolder("run")), pytest.raises(ConfigError, match="is running in"):
         scene.start("beside")
     assert content(scene.files) == before
     scene.run.rename("moved")

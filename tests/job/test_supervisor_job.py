@@ -20,6 +20,7 @@ from torchtitan_rl_ft.config.derived.start_state import JobStart
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.planning.role_types import RoleKind
 from torchtitan_rl_ft.config.resolve import Resolved, resolve
+from torchtitan_rl_ft.job import run_lock
 from torchtitan_rl_ft.job import setup as job
 from torchtitan_rl_ft.job.session import Session
 
@@ -191,10 +192,10 @@ def test_an_early_exit_is_an_error_only_if_it_is_abandoned(home, then, said):
 
 def test_two_jobs_in_one_folder_are_refused(home):
     folder = RunFolder(home / "run")
-    with job.exclusive(folder), pytest.raises(ConfigError, match="another `torchtitan run`"):  # noqa: SIM117
-        with job.exclusive(folder):
+    with run_lock.exclusive(folder), pytest.raises(ConfigError, match="another `torchtitan run`"):  # noqa: SIM117
+        with run_lock.exclusive(folder):
             pass
-    with job.exclusive(folder):  # let go at its end
+    with run_lock.exclusive(folder):  # let go at its end
         pass
 
 

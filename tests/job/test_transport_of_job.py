@@ -14,7 +14,7 @@ from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.loading.command_line import Override
 from torchtitan_rl_ft.config.resolve import Resolved, resolve, resolve_overrides
 from torchtitan_rl_ft.config.sections.weights import WeightsSection
-from torchtitan_rl_ft.job import setup, transport
+from torchtitan_rl_ft.job import run_lock, transport
 from torchtitan_rl_ft.job.preflight.start import Command, Start
 from torchtitan_rl_ft.job.preflight.startup import admit
 from torchtitan_rl_ft.job.session import Session
@@ -116,6 +116,6 @@ def test_what_a_killed_run_left_in_memory_keeps_none_from_the_next(tmp_path: Pat
     resolved = resolve(["--job.config_file", "rl_ft_debug.toml", *keys])
     transport.decide(resolved, Session(resolved))
     assert left.exists(), "`check` removes nothing"
-    with setup.exclusive(resolved.run_folder, wait=False), contextlib.ExitStack() as stack:
+    with run_lock.exclusive(resolved.run_folder, wait=False), contextlib.ExitStack() as stack:
         admit(Start(resolved, Command.RUN), stack)
     assert (used.exists(), left.exists()) == (True, False)

@@ -25,6 +25,7 @@ from torchtitan_rl_ft.base.run_folder import RunFolder
 from torchtitan_rl_ft.base.stored_run import StoredRun
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import resolve
+from torchtitan_rl_ft.job import run_lock
 from torchtitan_rl_ft.job import setup as job
 from torchtitan_rl_ft.journal import read_only, readers
 from torchtitan_rl_ft.journal.audit import audit
@@ -176,7 +177,7 @@ def test_storage_without_locks_is_refused_by_name(tmp_path, monkeypatch):
     for name in ("flock", "lockf"):
         monkeypatch.setattr(fcntl, name, Mock(side_effect=OSError(errno.ENOLCK, "No locks")))
     message = rf"{tmp_path} is on a file system without working locks \(No locks\)"
-    with pytest.raises(ConfigError, match=message), job.exclusive(RunFolder(tmp_path)):
+    with pytest.raises(ConfigError, match=message), run_lock.exclusive(RunFolder(tmp_path)):
         pass
     with pytest.raises(JournalWriteError, match=message):
         Journal.open(tmp_path, events=EventList())
@@ -196,11 +197,11 @@ def test_locks_that_exclude_no_other_host_are_refused_on_a_cluster(tmp_path, mon
 
 
 def test_a_second_head_is_told_where_the_first_one_runs(tmp_path, monkeypatch):
-    with job.exclusive(RunFolder(tmp_path)):
+    with run_lock.exclusive(RunFolder(tmp_path)):
         first = socket.gethostname()
         monkeypatch.setattr(socket, "gethostname", lambda: "second-head")
         with (
             pytest.raises(ConfigError, match=f"runs on {first}"),
-            job.exclusive(RunFolder(tmp_path)),
+            run_lock.exclusive(RunFolder(tmp_path)),
         ):
             pass

@@ -10,7 +10,7 @@ from waiting import until
 from torchtitan_rl_ft.base.stored_run import FILE_NAME
 from torchtitan_rl_ft.journal.backup import drop_pickles
 from torchtitan_rl_ft.journal.samples import encode
-from torchtitan_rl_ft.rollout.episode_state import End, abandoning
+from torchtitan_rl_ft.rollout.episode_end import End, abandoning
 from torchtitan_rl_ft.rollout.serving_client import GenerationFailed, ServingUnavailable
 
 

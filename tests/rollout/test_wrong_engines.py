@@ -171,7 +171,9 @@ async def test_a_gap_that_no_engine_explains_stops_the_job_untrained(tmp_path, c
         host.publish()
         first = await train(host, until=lambda: host.journal.tip.step, after_step=strike)
         assert not await train(host, until=loop.done, logprob=RIGHT - 2 * (cause == "trainer"))
-        with pytest.raises(ConfigError, match=r"step 2 is not trained: .* by 2 on .*_tolerance"):
+        with pytest.raises(
+            ConfigError, match=r"step 2 is not trained: .* by 2 on .*coarser dtype.*_tolerance"
+        ):
             await loop
         assert named(host) == [([], 2)] and engines.sources == sources
 

@@ -21,7 +21,8 @@ from torchtitan_rl_ft.config.schema.retired import DELETED
 from torchtitan_rl_ft.job.upgrade.folder import upgrade
 from torchtitan_rl_ft.journal.audit import audit
 from torchtitan_rl_ft.rollout.dumps import load_dump
-from torchtitan_rl_ft.rollout.episode_state import End, Record
+from torchtitan_rl_ft.rollout.episode_end import End
+from torchtitan_rl_ft.rollout.episode_state import Record
 from torchtitan_rl_ft.task.plugins import history
 from torchtitan_rl_ft.task.rewards.scores import Score
 from torchtitan_rl_ft.trainer.train_dumps import load_train_dump

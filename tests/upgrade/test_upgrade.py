@@ -25,7 +25,7 @@ from torchtitan_rl_ft.config.origins import Source
 from torchtitan_rl_ft.config.resolve import Resolved, resolve
 from torchtitan_rl_ft.config.schema.keys import load_schema
 from torchtitan_rl_ft.config.schema.retired import DELETED
-from torchtitan_rl_ft.job import setup
+from torchtitan_rl_ft.job import run_lock, setup
 from torchtitan_rl_ft.job.mirror.restore import restore
 from torchtitan_rl_ft.job.preflight import table
 from torchtitan_rl_ft.job.preflight.start import Command, Start
@@ -402,7 +402,10 @@ def test_a_role_that_is_started_by_hand_upgrades_only_under_the_lock(killed, mon
     monkeypatch.setattr(setup, "UPGRADE_WAIT_S", 0)
     os.environ.update(killed.env)
     sys.path.append(str(PLUGIN))
-    with setup.exclusive(RunFolder(killed.run)), pytest.raises(ConfigError, match="is running in"):
+    with (
+        run_lock.exclusive(RunFolder(killed.run)),
+        pytest.raises(ConfigError, match="is running in"),
+    ):
         setup.join(Resolved.read(killed.run))
     assert "format" not in stored(killed.run)
     setup.join(Resolved.read(killed.run))

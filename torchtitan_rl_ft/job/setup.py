@@ -35,10 +35,7 @@ from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.sections import Sections
 from torchtitan_rl_ft.job import experiment, inputs, resuming, transport, user_code
 from torchtitan_rl_ft.job.model_identity import record_model
-from torchtitan_rl_ft.job.run_lock import LOCK_FILE as LOCK_FILE
 from torchtitan_rl_ft.job.run_lock import briefly
-from torchtitan_rl_ft.job.run_lock import exclusive as exclusive
-from torchtitan_rl_ft.job.run_lock import require_unlocked as require_unlocked
 from torchtitan_rl_ft.job.session import SERVING, Session
 from torchtitan_rl_ft.job.start_warnings import StartWarnings
 from torchtitan_rl_ft.job.upgrade.folder import is_due, upgrade

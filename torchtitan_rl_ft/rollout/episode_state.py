@@ -19,7 +19,6 @@ from torchtitan_rl_ft.config.sections import Sections
 from torchtitan_rl_ft.journal.samples import NOT_SAMPLED, Column, Ids, Sample
 from torchtitan_rl_ft.rollout.episode import Row
 from torchtitan_rl_ft.rollout.episode_end import End
-from torchtitan_rl_ft.rollout.episode_end import abandoning as abandoning
 from torchtitan_rl_ft.rollout.serving_client import row_label
 from torchtitan_rl_ft.rollout.transcript import Outcome, Transcript
 from torchtitan_rl_ft.task.data.dialogue import ChatFormat, Dialogue

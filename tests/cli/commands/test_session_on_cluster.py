@@ -21,9 +21,9 @@ from torchtitan_rl_ft.base.session_folder import Owner, ServingAt, SessionFolder
 from torchtitan_rl_ft.config.derived.session_identity import differences, frozen
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.planning.cluster_plan import ClusterPlan
+from torchtitan_rl_ft.job.run_lock import exclusive
 from torchtitan_rl_ft.job.scaling import without_room
 from torchtitan_rl_ft.job.session import Session, living_processes
-from torchtitan_rl_ft.job.setup import exclusive
 from torchtitan_rl_ft.reports.liveness import is_running
 from torchtitan_rl_ft.serving.session.free_places import free
 from torchtitan_rl_ft.supervisor import ray_job

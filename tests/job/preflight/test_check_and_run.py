@@ -27,8 +27,8 @@ from torchtitan_rl_ft.config.resolve import Resolved, resolve
 from torchtitan_rl_ft.job.preflight import host_check
 from torchtitan_rl_ft.job.preflight.table import TABLE
 from torchtitan_rl_ft.job.roles import rollout, serving, supervisor
+from torchtitan_rl_ft.job.run_lock import exclusive
 from torchtitan_rl_ft.job.session import GPUS_FILE, Session
-from torchtitan_rl_ft.job.setup import exclusive
 from torchtitan_rl_ft.models.tiny import TinySpec, make_tiny_model
 from torchtitan_rl_ft.weights.export.card import model_card
 

@@ -38,8 +38,8 @@ from torchtitan_rl_ft.config.derived.mirror import mirror_of
 from torchtitan_rl_ft.config.planning.job_plan import JobPlan
 from torchtitan_rl_ft.config.planning.role_types import RoleKind
 from torchtitan_rl_ft.config.resolve import Resolved
+from torchtitan_rl_ft.job import run_lock, user_code
 from torchtitan_rl_ft.job import setup as job
-from torchtitan_rl_ft.job import user_code
 from torchtitan_rl_ft.job.mirror.background import BackgroundMirror
 from torchtitan_rl_ft.job.mirror.restore import restore
 from torchtitan_rl_ft.job.preflight.rows.run_folder import describe_error
@@ -99,7 +99,7 @@ def main(
         start, checked = checked or check_again(), None
         if start.downloads or is_due(resolved.run_folder):
             wait = start.downloads or resolved.sections.recovery.auto_continue_train
-            with job.exclusive(resolved.run_folder, wait=wait):
+            with run_lock.exclusive(resolved.run_folder, wait=wait):
                 if start.downloads:
                     restore(start.job)
             # Some values follow from the run, whose last job may have kept its journal locked.
@@ -120,7 +120,7 @@ def _prepare_and_run(
     """Raises ConfigError, OSError."""
     resolved, warnings = checked.job, checked.warnings
     folder, wait = resolved.run_folder, resolved.sections.recovery.auto_continue_train
-    with job.exclusive(folder, wait=wait), contextlib.ExitStack() as stack:
+    with run_lock.exclusive(folder, wait=wait), contextlib.ExitStack() as stack:
         checked.job = ray_job.settle(resolved)
         code = checked.code if checked.job is resolved else None  # else the files have moved
         if (admitted := admit(checked, stack)) is None:

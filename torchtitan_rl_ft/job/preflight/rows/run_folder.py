@@ -16,7 +16,7 @@ from torchtitan_rl_ft.config.derived.mirror import mirror_of
 from torchtitan_rl_ft.config.derived.model_folder import preview_folder, source_folder
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
-from torchtitan_rl_ft.job import resuming, setup
+from torchtitan_rl_ft.job import resuming, run_lock, setup
 from torchtitan_rl_ft.job.mirror.store import MirrorError
 from torchtitan_rl_ft.job.preflight.findings import Finding, fact, refusal, warning
 from torchtitan_rl_ft.job.preflight.start import Start
@@ -65,7 +65,7 @@ def _obstacle(folder: Path) -> str | None:
 
 
 def lock(start: Start) -> None:
-    setup.require_unlocked(start.job.run_folder)
+    run_lock.require_unlocked(start.job.run_folder)
 
 
 def earlier_run(start: Start) -> None:
