@@ -52,14 +52,14 @@ def test_two_ranks(tmp_path):
 # With few choices, the tiny model seldom ends an answer. A frozen engine must not count as hung.
 LONG_ANSWERS = """--rollout.top_k 3 --rollout.max_response_tokens 112 --rl.eval_prompts 0
     --rollout.health_check_timeout 100 --rollout.install_timeout_s 100
-    --recovery.allowed_stall_s 100"""
+    --recovery.allowed_stall_s 100 --fault_tolerance.replica_groups 1"""
 LATE, REPLACED, LAST = 2, 4, 5
 
 
 def join_during(job, step, *, killed):
     """Engine 1 gets the step's weights only when engine 0 is in the middle of its answers."""
     job.run_to_half_of(step - 1)
-    with faults.stopped(job.process_of("trainer-0")), faults.stopped(job.process_of("trainer-1")):
+    with faults.stopped(job.process_of("trainer-0")):
         job.allow_half_of(step)
         job.wait_event(Kind.SEAL, step - 1)  # which checks the engines
         late = faults.stop(scheduler_of(job, "engine-1"))
