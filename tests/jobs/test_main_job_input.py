@@ -26,6 +26,8 @@ from torchtitan_rl_ft.models.tiny import make_tiny_model
 
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(150)]
 
+SMALL = ("--rollout.engines", "1", "--fault_tolerance.replica_groups", "1")
+
 
 @pytest.fixture
 def job(tmp_path) -> Iterator[Job]:
@@ -85,7 +87,7 @@ def test_engines_that_refuse_their_command_line(job):
 
 def test_port_in_use(job):
     """The lighthouse has to come back at its port, where another program listens by now."""
-    job.start("--recovery.role_max_restarts", "1")
+    job.start(*SMALL, "--recovery.role_max_restarts", "1")
     job.wait_for(lambda: job.folder.role("lighthouse"), "the lighthouse", 20)
     port = httpx.URL(job.folder.role("lighthouse").url).port
     supervisor = job.processes[SUPERVISOR]
@@ -114,7 +116,7 @@ def test_disk_full_while_journaling(job):
     if subprocess.run(mount, capture_output=True).returncode != 0:
         pytest.skip("no file system can be mounted here")
     try:
-        job.start("--training.steps", "100000", "--recovery.storage_timeout_s", "0")
+        job.start(*SMALL, "--training.steps", "100000", "--recovery.storage_timeout_s", "0")
         job.wait_step(3)
         fill(job.folder.path / "filler")
         error = failed(job, ExitCode.FAILED)

@@ -147,7 +147,8 @@ def test_an_engine_with_another_norm_epsilon(tmp_path):
     """It computes another function than the trainer, so the job ends before a step."""
     args = ["--json-model-override-args", '{"rms_norm_eps": 0.1}']
     with Job(tmp_path / "run") as job:
-        job.start("--rollout.engines", "1", "--rollout.engine_args", json.dumps(args))
+        small = "--rollout.engines=1", "--fault_tolerance.replica_groups=1"
+        job.start(*small, "--rollout.engine_args", json.dumps(args))
         assert job.end(timeout_s=200) == ExitCode.CONFIG, job.story()
         assert "log-probs of the trainer and the engines differ by" in job.err()
         assert "recovery.logprob_tolerance" in job.err() and "Traceback" not in job.err()
