@@ -265,13 +265,15 @@ def test_serving_is_killed_then_the_supervisor(job):
     check_nothing(job)
 
 
-def test_a_serving_role_that_hangs_is_replaced(job):
-    job.start().up()
+def test_an_interrupted_job_keeps_serving_which_is_replaced_if_it_hangs(job):
+    job.start("--keep-serving").up()
     engines, hung = job.engines(), job.serving_id()
-    job.kill()
+    job.interrupt()
+    assert job.end() == ExitCode.INTERRUPTED
     check_kept(job)
+    assert "is kept for" in job.err()
     os.kill(hung.pid, signal.SIGSTOP)
-    job.start().up()
+    job.start("--keep-serving").up()
     assert not hung.alive() and job.engines() == engines
     # At a failed job's end too: killed within the budget, its engines stay for the next one.
     hung = job.serving_id()
@@ -281,24 +283,20 @@ def test_a_serving_role_that_hangs_is_replaced(job):
     assert time.monotonic() - started_s < 20
     job.wait_for_session_alone(within_s=5)
     assert not hung.alive() and all(e.alive() for e in engines)
-    assert job.command("stop", "s").stdout == "session s: ended 2 engines\n"
+    stopped = job.command("stop", "s")
+    assert (stopped.returncode, stopped.stdout) == (0, "session s: ended 2 engines\n")
     check_nothing(job)
 
 
-def test_serving_fails_loudly_if_its_session_folder_is_removed(job):
-    job.start().up()
-    engines, serving = job.engines(), job.serving_id()
-    shutil.rmtree(job.session.path)
-    job.wait_for(lambda: not serving.alive(), "the end of serving", 20)
-    assert any("session.json was removed" in e.cause for e in job.events(Kind.FAULT))
-    assert not any(e.alive() for e in engines)
-    job.up()
+def test_serving_adopts_an_engine_that_hangs_and_then_loses_its_session_folder(job):
+    job.start("--rollout.install_timeout_s", "4").up()
+    check_a_hung_engine_is_not_mistaken_for_a_starting_one(job)
+    check_serving_fails_loudly_without_its_folder(job)
     assert job.finish(0) == ExitCode.DONE, job.story()
     check_nothing(job)
 
 
-def test_an_adopted_engine_that_hangs_is_not_mistaken_for_a_starting_one(job):
-    job.start("--rollout.install_timeout_s", "4").up()
+def check_a_hung_engine_is_not_mistaken_for_a_starting_one(job: SmallJob) -> None:
     assert job.publish(0) == 1
     hung, healthy = job.engines()
     os.kill(hung.pid, signal.SIGSTOP)
@@ -307,20 +305,36 @@ def test_an_adopted_engine_that_hangs_is_not_mistaken_for_a_starting_one(job):
     job.up()
     assert job.engines()[1] == healthy
     assert any("was up, and did not answer" in e.cause for e in job.events(Kind.FAULT))
-    assert job.finish(0) == ExitCode.DONE, job.story()
+
+
+def check_serving_fails_loudly_without_its_folder(job: SmallJob) -> None:
+    engines, serving = job.engines(), job.serving_id()
+    shutil.rmtree(job.session.path)
+    job.wait_for(lambda: not serving.alive(), "the end of serving", 20)
+    assert any("session.json was removed" in e.cause for e in job.events(Kind.FAULT))
+    assert not any(e.alive() for e in engines)
+    job.up()
+
+
+@pytest.mark.timeout(200)
+def test_two_jobs_want_a_session_and_one_gets_it(job, tmp_path):
+    """The other one ends as refused, and harms nothing. The second time, serving is dead."""
+    job.start().up()
+    engines = job.engines()
+    for step, serving_dies in enumerate((False, True)):
+        job.kill()
+        if serving_dies:
+            process.kill(job.serving_id())
+        job.wait_for_session_alone(within_s=8)
+        compete(job, tmp_path, (f"first-{step}", f"second-{step}"))
+        assert job.engines() == engines and job.publish(step) > 0
+        assert job.generate_status(20) == 200
+    assert job.finish(0) == ExitCode.DONE
     check_nothing(job)
 
 
-@pytest.mark.parametrize("serving_dies", [False, True], ids=["serving-lives", "serving-dead"])
-def test_two_jobs_want_a_session_and_one_gets_it(job, tmp_path, serving_dies):
-    """The other one ends as refused, and harms nothing."""
-    job.start().up()
-    engines = job.engines()
-    job.kill()
-    if serving_dies:
-        process.kill(job.serving_id())
-    job.wait_for_session_alone(within_s=8)
-    names = ("first", "second")
+def compete(job: SmallJob, tmp_path: Path, names: tuple[str, str]) -> None:
+    """Start two jobs at once. `job` then stands for the winner."""
     for name in names:
         keys = [*job.keys, "--job.dump_folder", str(tmp_path / name)]
         job.spawn(name, sys.executable, str(FAKES / "small_job.py"), *keys)
@@ -336,9 +350,6 @@ def test_two_jobs_want_a_session_and_one_gets_it(job, tmp_path, serving_dies):
     job.folder = RunFolder(tmp_path / winner)
     del job.processes[loser]
     job.up()
-    assert job.engines() == engines and job.publish(0) > 0 and job.generate_status(20) == 200
-    assert job.finish(0) == ExitCode.DONE
-    check_nothing(job)
 
 
 def test_what_the_dead_trainer_left_unfinished_holds_nobody_up(job):
@@ -373,15 +384,10 @@ def test_what_the_dead_trainer_left_unfinished_holds_nobody_up(job):
     check_nothing(job)
 
 
-@pytest.mark.parametrize("keep", [(), ("--keep-serving",)], ids=["plain", "keep-serving"])
-def test_interrupted(job, keep):
-    job.start(*keep).up()
+def test_interrupted(job):
+    job.start().up()
     job.interrupt()
     assert job.end() == ExitCode.INTERRUPTED
-    if keep:
-        check_kept(job)
-        assert "is kept for" in job.err()
-        assert job.command("stop", "s").returncode == 0
     check_nothing(job)
 
 
