@@ -93,7 +93,7 @@ REFUSED = {
     "list.jsonl": (LINES + "[1]", "line 3: .*JSON object"),
     "python.jsonl": (str(ROWS[0]), "line 1: .*double quotes"),
     "bytes.jsonl": (LINES.encode() + b'{"question": "\xff"}', "line 3: .*data.encoding"),
-    "deep.jsonl": (LINES + '{"a":' * 5000, "line 3: .*nested too deeply"),
+    "deep.jsonl": (LINES + '{"a":' * 50_000, "line 3: .*nested too deeply"),
     "late.jsonl": (jsonl(*[{"question": "a"}] * 300) + LINES, "line 1: no answer"),
     "role.jsonl": (jsonl({"prompt": [turn("usr", "a")]}), "line 1: .*role 'usr'"),
     "content.jsonl": (jsonl({"prompt": [turn("user", None)]}), "line 1: .*no content"),
