@@ -51,7 +51,12 @@ def differences(old: Any, new: Any) -> dict[tuple[Any, ...], tuple[Any, Any]]:
 def corrections(case):
     """The release counted the error of a role and its exit as two faults, four times in these logs.
     It did not count a trainer that was stopped. It advised saves against a fault that a heal had
-    made harmless."""
+    made harmless. Its first and last reward of a short run were the same mean."""
+    if case == "killed":  # steps 1 and 2, and steps 4 and 5
+        return {
+            ("report", "first_reward"): (10.03125, (10.0 + 10.03125) / 2),
+            ("report", "last_reward"): (10.03125, (10.0625 + 10.03125) / 2),
+        }
     if case == "no commit":
         totals = [("prometheus", "rl_ft_faults_total"), ("status", "faults"), ("report", "faults")]
         # The release's report listed these outages, but its status did not.
