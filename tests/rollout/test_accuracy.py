@@ -71,6 +71,7 @@ def test_eval_does_not_take_shaping_for_a_signal():
     found, said = judged(results)
     assert (found["no_signal"], found["only_shaping"]) == (1, 1)
     assert "nothing but the shaping: the accuracy is equal in every group" in said
+    assert said.endswith('or set rl.judge_by = "sum" to count partial credit')
     assert "the accuracy differs in 33%" in judged([*results, shaped("math", 0, 1)])[1]
     assert judged(results, "sum")[0]["no_signal"] == 0
 

@@ -32,6 +32,9 @@ def verdict(found: dict[str, Any], job: Resolved) -> str:
         differs = "the accuracy differs" if found["only_shaping"] else "rewards differ"
         return f"this task can teach the model: {differs} in {1 - flat:.0%} of the groups"
     remedy = "try partial credit, easier prompts or a stronger model"
+    if found["only_shaping"]:
+        remedy = 'try easier prompts or a stronger model, or set rl.judge_by = "sum" to count '
+        remedy += "partial credit"
     if (found["accuracy"] or 0) >= MOSTLY:
         remedy = "try harder prompts"
     elif found["truncated"] > 0.5:
