@@ -88,6 +88,7 @@ def shape(job):
 
 
 @pytest.mark.extended
+@pytest.mark.timeout(400)
 @pytest.mark.parametrize(("model", "gb"), list(product(MODELS, (24, 80))))
 def test_every_machine_is_filled_or_gets_remedies_that_work(model, gb):
     for count in (1, 2, 3, 4, 8, 16):
