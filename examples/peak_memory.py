@@ -2,7 +2,6 @@
 
 import contextlib
 import re
-import shutil
 import threading
 from pathlib import Path
 
@@ -11,12 +10,12 @@ import psutil
 
 class PeakMemory:
     """While the context lasts, samples the proportional set size of all processes below this one,
-    plus the growth of /dev/shm."""
+    plus the growth of the host's shared memory, which holds weights and memory snapshots."""
 
     def __init__(self, interval_s: float = 1.0) -> None:
         self.bytes = 0
         self._interval_s = interval_s
-        self._shared_before = shutil.disk_usage("/dev/shm").used
+        self._shared_before = psutil.virtual_memory().shared
         self._over = threading.Event()
         self._thread = threading.Thread(target=self._sample, daemon=True)
 
@@ -30,7 +29,7 @@ class PeakMemory:
 
     def _sample(self) -> None:
         while not self._over.wait(self._interval_s):
-            shared = shutil.disk_usage("/dev/shm").used - self._shared_before
+            shared = psutil.virtual_memory().shared - self._shared_before
             self.bytes = max(self.bytes, _process_memory() + shared)
 
 
