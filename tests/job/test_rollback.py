@@ -262,6 +262,7 @@ def state(command, run):
     return ledger, kinds, {k: v for k, v in content(run).items() if not k.startswith(unstable)}
 
 
+@pytest.mark.timeout(300)
 def test_a_kill_at_any_point_leaves_the_run_before_or_after(run, command):
     (run / run_lock.LOCK_FILE).touch()
     upgrade(RunFolder(run))  # tests/upgrade/ kills the migration
