@@ -33,7 +33,7 @@ from torchtitan_rl_ft.journal.step_metrics import StepMetrics
 from torchtitan_rl_ft.journal.store import Journal
 from torchtitan_rl_ft.reports.following import DETAIL_S, follower_of
 
-pytestmark = pytest.mark.extended
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(300)]
 
 
 @pytest.fixture
@@ -262,7 +262,6 @@ def state(command, run):
     return ledger, kinds, {k: v for k, v in content(run).items() if not k.startswith(unstable)}
 
 
-@pytest.mark.timeout(300)
 def test_a_kill_at_any_point_leaves_the_run_before_or_after(run, command):
     (run / run_lock.LOCK_FILE).touch()
     upgrade(RunFolder(run))  # tests/upgrade/ kills the migration
