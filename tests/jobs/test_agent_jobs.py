@@ -143,11 +143,19 @@ def test_an_openenv_server_that_is_lost_with_rollout(tmp_path):
 STEPS, GROUPS, SAMPLES = 3, 2, 4
 PENS = call_text("count", item="pens")
 
+# In the job's own environment, these variables would make it start cold.
+FRAMED = """
+import os
+os.environ.update({})
+
+import openai.resources
+from {} import play
+"""
+
 
 def framework_job(job, framework, agents, calls):
     job.import_from(FAKES / "frameworks")
-    source = f"import openai.resources\nfrom {framework} import play"  # as in OPENAI
-    (job.folder.path.parent / "framed.py").write_text(source)
+    (job.folder.path.parent / "framed.py").write_text(FRAMED.format(NO_SERVICES, framework))
     keys = {
         "environment.agent": "framed.py:play",
         "environment.python": agent_frameworks(),
@@ -163,7 +171,6 @@ def framework_job(job, framework, agents, calls):
         "rollout.max_prompt_tokens": 256,
         "rollout.max_response_tokens": 512,
     }
-    job.env |= NO_SERVICES
     return Episodes(job, keys, calls=calls, call_logit=3.2, spec=TinySpec(max_positions=1024))
 
 
