@@ -140,7 +140,7 @@ def registered(folder: RunFolder, *names: str) -> bool:
 
 def test_by_hand_and_by_torchtitans_entry_point(tmp_path):
     """Each of three replica groups starts in another way."""
-    keys = ["--rollout.engines=1", "--fault_tolerance.replica_groups=3"]
+    keys = ["--rollout.engines=1", "--fault_tolerance.replica_groups=3", "--rl.groups_per_step=3"]
     keys += ["--fault_tolerance.min_replica_size=3"]  # or one may finish while another imports
     with Job(tmp_path / "run") as job:
         services = ("lighthouse", "serving", "rollout")
