@@ -313,8 +313,9 @@ def router_of_one(client: EngineClient, version: int, told: Callable[[], None]) 
         begin=lambda samples: None,
         end=lambda samples: None,
         made_progress=lambda now_s: told(),
-        plan=SimpleNamespace(unit=0, role=None),
+        plan=SimpleNamespace(unit=0, role=None, external_url=None),
         state=None,
+        history=SimpleNamespace(watched_mono_s=0.0),
     )
     engine.engines = (engine,)
     pool: Any = SimpleNamespace(servers=lambda group: [engine])
