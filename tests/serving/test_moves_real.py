@@ -37,6 +37,8 @@ def requests_on(role):
 
 
 def with_moves(role, **request):
+    """Use this once for each role. On a busy machine, serving may find one of two working engines
+    slower, and then moves nothing to it for some steps."""
     before = role.status()
     samples = ask(role, **request)
     after = role.status()
@@ -72,21 +74,29 @@ def start(role):
     role.publish(0)
 
 
-def test_text_and_stop_strings(tmp_path):
+def test_text(tmp_path):
     with serving_role(tmp_path) as role:
         start(role)
         whole = with_moves(role)
-        ends = [s["output_ids"][:-20] for s in whole]
-        stop = ["".join(ALPHABET[i] for i in ids[-10:]) for ids in ends]
-        stopped = with_moves(role, sampling=SAMPLING | {"stop": stop})
-        assert [s["output_ids"] for s in stopped] == ends
-        assert {s["finish_reason"] for s in stopped} == {"stop"}
         first, second = (role.client.post("/v1/usage", {}, deadline_s=10) for _ in range(2))
         assert first["moved_samples"] == role.status()["moved_samples"]
         assert not any(second.values())
         keep_one_engine(role)
         assert role.client.post("/v1/usage", {}, deadline_s=10)["added_ranks"] == -1
         assert_unchanged(role, whole)
+
+
+def test_stop_strings(tmp_path):
+    with serving_role(tmp_path, engines=1) as role:
+        start(role)
+        whole = ask(role)
+        role.client.post("/v1/scale", {"engines": 2}, deadline_s=30)
+        role.until(lambda: role.states() == ["serving"] * 2)
+        ends = [s["output_ids"][:-20] for s in whole]
+        stop = ["".join(ALPHABET[i] for i in ids[-10:]) for ids in ends]
+        stopped = with_moves(role, sampling=SAMPLING | {"stop": stop})
+        assert [s["output_ids"] for s in stopped] == ends
+        assert {s["finish_reason"] for s in stopped} == {"stop"}
 
 
 def test_a_prompt_with_an_image(tmp_path):
