@@ -11,7 +11,7 @@ from typing import Any
 import aiohttp
 import psutil
 import pytest
-from serving_role import ServingRole
+from serving_role import ServingRole, serving_role
 
 from torchtitan_rl_ft.journal.samples import GenerateRequest
 from torchtitan_rl_ft.models.tiny import ALPHABET
@@ -30,10 +30,16 @@ LAST_BIT = 2e-6
 """A CPU's matrix product may differ by as much with the shape of the batch."""
 
 
-@pytest.fixture(scope="module", autouse=True)
-def plain_weights(real_serving):
-    """The engines are shared, and other files leave weights whose logits round more coarsely."""
-    real_serving.until_served(real_serving.publish(0, token="5e" * 16)["version"])
+@pytest.fixture(scope="module")
+def real_serving(tmp_path_factory):
+    """Two engines with equal shares. Otherwise a busy machine would decide how many samples each
+    has, and the counts would include tokens that a sample brought from the other."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("EQUAL_SHARES", "1")
+        with serving_role(tmp_path_factory.mktemp("serving")) as role:
+            role.until(lambda: "starting" not in role.states())
+            role.publish(0)
+            yield role
 
 
 def test_a_continued_sample_has_the_tokens_of_an_undisturbed_one(
@@ -90,7 +96,7 @@ def test_an_engine_killed_half_way_costs_no_token_that_it_told(real_serving: Ser
     with ThreadPoolExecutor(GROUPS) as threads:
         asked = [threads.submit(group, real_serving, "killed", g) for g in range(GROUPS)]
         half = GROUPS * SAMPLES // 2 * TOKENS // 2
-        real_serving.until(lambda: tokens_held(real_serving, 1) > half, 20)
+        real_serving.until(lambda: tokens_held(real_serving, 1) > half, 60)
         on_victim = real_serving.engines()[1]["in_flight"]
         os.kill(victim["pid"], signal.SIGKILL)
         real_serving.publish(20, scale=1.3, wait="first")
