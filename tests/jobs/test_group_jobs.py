@@ -279,7 +279,11 @@ def test_everything_is_killed_and_goes_on_with_blank_engines(job: Job) -> None:
     assert min(e.version for e in published) > max(v for v in versions if v is not None)
     first = {k: min(e.mono_s for e in since(job, k, began)) for k in (Kind.PUBLISH, Kind.ACCEPT)}
     assert first[Kind.PUBLISH] < first[Kind.ACCEPT]
-    rolled_out = [e.version for e in since(job, Kind.ACCEPT, began)]
+    # A group whose first tokens were stored before the kill keeps their version.
+    continued = {e.data["group"] for e in since(job, Kind.PARTIAL, began) if e.phase == "resume"}
+    rolled_out = [
+        e.version for e in since(job, Kind.ACCEPT, began) if e.data["group"] not in continued
+    ]
     assert min(v for v in rolled_out if v is not None) >= published[0].version
     assert set(accepted(job).values()) == {1}
     found = job.audit()
