@@ -23,8 +23,7 @@ pytestmark = [
 KEYS = """
     --training.steps 2 --rl.eval_prompts 0 --rollout.engines 1
     --rollout.engine_args=--dtype=bfloat16 --export.max_shard_size_gb 1e-4
-    --recovery.role_max_restarts 10
-    --chaos.enable --rl.check_reward=false
+    --recovery.role_max_restarts 10 --rl.check_reward=false
 """
 
 
@@ -58,7 +57,7 @@ def test_the_export_survives_kills_a_signal_and_a_full_disk(tmp_path):
             assert job.end() == ExitCode.REQUEUE, job.story()
         assert not (run / "export").exists()
         with stretching.stretched(run, export=30):
-            job.start(*KEYS.split())
+            job.start(*KEYS.split(), "--chaos.enable")  # for the broken disk; it starts cold
             next_writer()
             with broken_disk.broken(job.folder, run / ".export.unfinished", "ENOSPC"):
                 job.wait_for(lambda: ".unfinished" in Board.of(run).state().cause, "a pause")
