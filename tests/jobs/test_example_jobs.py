@@ -105,8 +105,9 @@ def test_one_step_of_lookup(tmp_path):
 
 @pytest.mark.timeout(INSTALL_S + 700)
 def test_one_step_of_the_agent(tmp_path):
+    """The model is sure of most answers, so it takes a full batch to get a gradient."""
     require_smollm2()
-    keys = *ONE_STEP, "--rl.groups_per_step=4"
+    keys = *ONE_STEP, "--rl.groups_per_step=8"
     env = NO_SERVICES | {"HF_HUB_OFFLINE": "0"}
     job = run("agent", tmp_path / "run", f"--environment.python={agent_frameworks()}", *keys, **env)
     (row,) = job.metrics()
