@@ -4,6 +4,7 @@ import json
 from typing import Any
 
 from agents import Agent, OpenAIProvider, RunConfig, RunContextWrapper, Runner, function_tool
+from agents.exceptions import MaxTurnsExceeded, ModelBehaviorError
 from openai import AsyncOpenAI
 
 
@@ -48,7 +49,10 @@ async def play(
         model_provider=OpenAIProvider(openai_client=client),
         tracing_disabled=True,  # by default, the SDK uploads every run to OpenAI
     )
-    result = await Runner.run(
-        clerk, EXAMPLES + messages, context=row, max_turns=2, run_config=config
-    )
+    try:
+        result = await Runner.run(
+            clerk, EXAMPLES + messages, context=row, max_turns=2, run_config=config
+        )
+    except (MaxTurnsExceeded, ModelBehaviorError):  # a loop, an unknown tool, or a cut reply
+        return 0.0
     return float(result.final_output.strip().removesuffix(".") == row["answer"])
