@@ -9,7 +9,7 @@ from safetensors.torch import load_file
 from trainer_run import TrainerRun
 
 from torchtitan_rl_ft.weights.export.checkpoint import export_checkpoint
-from torchtitan_rl_ft.weights.manifest import checkpoint_manifest, read_manifest
+from torchtitan_rl_ft.weights.manifest import checkpoint_manifest
 
 pytestmark = [
     pytest.mark.extended,
@@ -87,7 +87,7 @@ def test_gradients_equal_one_process_and_all_experts_reach_the_disk(model, tmp_p
     assert_first_step_is_that_of_padded_rows(run, model)
     export_checkpoint(run.run.path, tmp_path / "out")
     saved = checkpoint_manifest(tmp_path / "out")
-    assert read_manifest(published(run, 2)).model_digest == saved.model_digest
+    assert checkpoint_manifest(published(run, 2)).model_digest == saved.model_digest
 
 
 @pytest.mark.parametrize("name", MODES)
