@@ -8,7 +8,7 @@ from model_configs import edit_config
 from trainer_run import TrainerRun, steps_of
 
 from torchtitan_rl_ft.weights.export.checkpoint import export_checkpoint
-from torchtitan_rl_ft.weights.manifest import checkpoint_manifest, read_manifest
+from torchtitan_rl_ft.weights.manifest import checkpoint_manifest
 
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(300)]
 
@@ -52,7 +52,7 @@ def trained(request, tmp_path_factory):
 
 def test_exports_equal_the_published_policy(trained):
     path = trained.run.path
-    published = read_manifest(next(path.glob("weights/step-2-*")))
+    published = checkpoint_manifest(next(path.glob("weights/step-2-*")))
     for folder in ("out", "checkpoint/hf-step-2"):
         assert checkpoint_manifest(path / folder).model_digest == published.model_digest
     initial = transformers_model(path / "initial").state_dict()
