@@ -105,6 +105,7 @@ def test_a_kill_between_updates_changes_no_bit(tmp_path, keys):
     assert_replayed(run, keys)
 
 
+@pytest.mark.timeout(1000)  # compiling takes five minutes on a busy machine
 @pytest.mark.parametrize(("backend", "experts"), [("spmd_types", 2), ("partial_dtensor", 1)])
 def test_sharded_layers_compile_in_the_warm_up_alone(tmp_path, keys, backend, experts):
     compiled = {"compile.enable": True, "compile.backend": "aot_eager", BACKEND: backend}
@@ -112,5 +113,5 @@ def test_sharded_layers_compile_in_the_warm_up_alone(tmp_path, keys, backend, ex
     with TrainerRun(tmp_path, steps=2, groups=1, ranks=2, forked=True, **keys, **compiled) as run:
         run.env |= LOGGED
         run.start_all()
-        finish(run, 0)
+        assert run.wait_exit("trainer-0", 900) == [0, 0], run.logs()
     assert_compiled_in_the_warm_up_alone(tmp_path.glob("*.log"))
