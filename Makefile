@@ -30,7 +30,9 @@ ARGS ?=
 AREA ?=
 WORKERS ?= 2
 # Many extended tests wait for a time limit, and a third process uses the cores meanwhile.
+ifeq ($(origin WORKERS),file)
 test-all test-extended test-left-out: WORKERS = 3
+endif
 NEXT_VENV ?= $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/torchtitan_rl_ft/next
 RUN_FOLDER ?= outputs/rl_ft-$(shell date +%Y%m%d-%H%M%S)
 

@@ -29,7 +29,8 @@ kills: the same, with a SIGKILL half a step after steps 1 and 2. We lose a train
     engine. TRL loses its ranks, and resumes at once. It saves after every step here, which is its
     cheapest interval, and never in the other parts.
 
-Peak memory is the proportional set size of all processes, plus shared memory.
+Peak memory is the proportional set size of all processes, plus the growth of the host's shared
+memory.
 
 TRL's settings are in trl_side.py; --trl-ranks and --trl-config change them. We chose them from
 single timings, on two busy AMD EPYC cores unless a row says otherwise:
