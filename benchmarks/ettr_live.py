@@ -1,7 +1,7 @@
 """The throughput that a real job keeps under faults, with each way to recover.
 
     python -m benchmarks.ettr_live [--quick] [--kills N] [--seeds N ...] [--steps N] [--spare]
-        [--loads NAME ...] [--only TEXT] [--out FILE] [--keep FOLDER] [--verify]
+        [--loads NAME ...] [--only TEXT] [--rounds N] [--out FILE] [--keep FOLDER] [--verify]
 
 Aims: with one trainer kill in ten steps, the default recovery keeps 96 % of the throughput and
 loses no sample. A kill costs at most 0.1 step more than its floor, the lost share.
@@ -13,10 +13,11 @@ cost of c steps, the share kept is 10 / (10 + c). `--only kills` runs the series
 
 `--only mixed` runs another arm on the series' load, with the time limits and restart budgets of
 `torchtitan init`. Kills, hangs and lack of memory take turns, one in every ten steps, during a
-training pass or a generation. Aim: 90 % of the fault-free throughput, which is measured
-before the first fault and afterwards in a fresh job. That job is then preempted and resumed. The 60
-steps (--steps) take 20 to 40 minutes, and the result is ettr_mixed.json. --quick has three faults
-in a row.
+training pass or a generation. A round has six faults, and gives one trial. Each fault is charged
+the extra time of its steps, against the median of the steps at full strength around it. Aims: 95 %
+of the throughput is kept, and that figure is known to 3 points. The job is then preempted and
+resumed. Four rounds (--rounds) take about half an hour, and the result is ettr_mixed.json. --quick
+has three faults in a row.
 
 Separate jobs, the arms, compare the ways to recover, and validate the simulator.
 
@@ -158,7 +159,7 @@ def measure_kills(kills: int, results: Results, keep: Path | None) -> list[str]:
 
 def measure_mixed(args: argparse.Namespace) -> int:
     """Run the arm with faults of all kinds, which has a result file of its own."""
-    faults = args.steps // WINDOW_STEPS if args.steps else 3 if args.quick else len(mixed.FAULTS)
+    faults = 3 if args.quick else args.rounds * len(mixed.FAULTS)
     out = QUICK.with_stem("ettr_mixed_quick") if args.quick else FULL.with_stem("ettr_mixed")
     with tempfile.TemporaryDirectory(prefix="ettr_live_") as temp:
         figures = mixed.run(unused(args.keep or Path(temp), MIXED), faults, quick=args.quick)
@@ -226,14 +227,15 @@ def main() -> int:
         default="",
         help="run the arms whose key (load/seed/strategy/faults/...) contains this text",
     )
+    parser.add_argument("--rounds", type=int, default=mixed.ROUNDS, help=f"of --only {MIXED}")
     parser.add_argument("--keep", type=Path, help="keep the run folders in this folder")
     args = parser.parse_args()
     if args.steps is not None and args.steps < WINDOW_STEPS:
         parser.error(f"--steps {args.steps}: a fault needs a window of {WINDOW_STEPS} steps")
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))  # jobs are ended
     if args.only == MIXED:
-        if args.kills or args.seeds or args.loads or args.spare:
-            parser.error(f"--only {MIXED} has one load: drop --kills, --seeds, --loads and --spare")
+        if args.kills or args.seeds or args.loads or args.spare or args.steps:
+            parser.error(f"--only {MIXED} takes no --kills, --seeds, --loads, --spare or --steps")
         return measure_mixed(args)
     kills = args.kills
     if kills is None:

@@ -1,12 +1,20 @@
-"""The arm of ettr_live in which kills, hangs and lack of memory take turns."""
+"""The arm of ettr_live in which kills, hangs and lack of memory take turns.
+
+A shared machine's speed drifts by a tenth within minutes, which is more than the faults cost. So
+each fault is compared with the steps at full strength just before and after it. The kinds of fault
+differ too much to be samples of one cost, so a trial is a *round*, which has all of `FAULTS`.
+"""
 
 from __future__ import annotations
 
 import itertools
 import time
+from collections.abc import Sequence
 from pathlib import Path
-from statistics import fmean
+from statistics import fmean, median
 from typing import Any
+
+import msgspec
 
 from benchmarks.common.live import turns
 from benchmarks.common.live.driver import SUPERVISOR
@@ -15,6 +23,12 @@ from benchmarks.common.live.turns import KILLED, NO_MEMORY, Turns
 from benchmarks.report import Aim
 
 from torchtitan_rl_ft.base.exit_codes import ExitCode
+from torchtitan_rl_ft.config.planning.memory_changes import FOLDER
+from torchtitan_rl_ft.trainer.memory.history import History, Savings
+
+Window = dict[str, Any]
+"""A fault and its steps, `steps_s`. The first `recovery_steps` of them last until the job is at
+full strength. `calm_s` has the steps at full strength before and after those."""
 
 FAULTS = (
     ("trainer-0", KILLED),
@@ -25,64 +39,74 @@ FAULTS = (
     ("trainer-0", NO_MEMORY),
 )
 PREEMPTED = "is preempted"
-KEPT_PERCENT = 90.0
-CALM_STEPS = 8
-FAULT_STEPS = 3
-"""The steps over which a single fault's cost is counted."""
+ROUNDS = 4
+KEPT_PERCENT, ERROR_POINTS = 95.0, 3.0
+CALM_STEPS = 4
+"""At least this many steps at full strength lie between two faults."""
 
 
 def run(folder: Path, faults: int, *, quick: bool) -> dict[str, Any]:
-    """The job under faults, then a fresh one. Both begin with fault-free steps, the reference.
-    Later steps would not do, because a smaller micro-batch may still slow them. The fresh job is
-    then preempted, which does not count towards the throughput."""
-    calm_s: list[list[float]] = []
-    windows: list[dict[str, Any]] = []
-    preemptions: list[dict[str, Any]] = []
+    """One job, which is preempted after the faults. That does not count towards the throughput."""
+    windows: list[Window] = []
+    preemptions: list[Window] = []
+    calm_steps = 1 if quick else CALM_STEPS
 
-    def calm(job: Turns) -> None:
-        before = job.watch.step
-        job.train(1 if quick else CALM_STEPS)
-        calm_s.append(job.steps_s(before))
-        print(f"without faults: steps of {calm_s[-1]} s", flush=True)
+    def drive(job: Turns) -> None:
+        calm_s = _train(job, calm_steps)
 
-    def disturbed(job: Turns) -> None:
-        calm(job)
+        def measure(fault: Window, before: int, steps: int) -> Window:
+            nonlocal calm_s
+            recovery_steps, earlier_s = job.watch.step - before, calm_s
+            calm_s = _train(job, max(calm_steps, steps - recovery_steps))
+            steps_s = job.steps_s(before)
+            print(f"{fault['subject']} {fault['act']}: steps of {steps_s} s", flush=True)
+            times = {"steps_s": steps_s, "calm_s": earlier_s + calm_s}
+            return fault | times | {"recovery_steps": recovery_steps}
+
         for subject, act in itertools.islice(itertools.cycle(FAULTS), faults):
-            windows.append(_window(job, subject, act, 0 if quick else WINDOW_STEPS))
-            print(f"{subject} {act}: steps of {windows[-1]['steps_s']} s", flush=True)
+            before, began_s = job.watch.step, time.monotonic()
+            window = measure(_fault(job, subject, act), before, 0 if quick else WINDOW_STEPS)
+            others = (loss for name, loss in job.losses(began_s).items() if name != subject)
+            windows.append(window | {"bystanders": [f"{x.subject}: {x.cause}" for x in others]})
+        before = job.watch.step
+        preemptions.append(measure(_preemption(job), before, 0))
 
-    def fresh(job: Turns) -> None:
-        calm(job)
-        preemptions.append(_preemption(job))
-
-    problems = turns.run(folder / "faults", disturbed) or turns.run(folder / "reference", fresh)
-    problems += [loss for window in windows for loss in window["bystanders"]]
-    return {"calm_s": calm_s, "windows": windows, "preemptions": preemptions, "problems": problems}
-
-
-def _window(job: Turns, subject: str, act: str, steps: int) -> dict[str, Any]:
-    """A fault, and `steps` steps, or more if the recovery takes longer."""
-    before, began_s = job.watch.step, time.monotonic()
-    time.sleep(max(0.0, _middle_of_work_s(job, subject) - began_s))
-    struck_s = job.strike(subject, act)
-    if act != NO_MEMORY:
-        job.until_lost(subject, struck_s)
-    job.until_whole()
-    job.train(before + steps - job.watch.step)
-    losses = job.losses(began_s)
-    own = losses.pop(subject, None)
-    return {
-        "subject": subject,
-        "act": act,
-        "noticed_s": own and round(own.mono_s - struck_s, 2),
-        "steps_s": job.steps_s(before),
-        "bystanders": [f"{loss.subject} was healthy: {loss.cause}" for loss in losses.values()],
-    }
+    problems = turns.run(folder, drive)
+    problems += [
+        f"a healthy part was lost, {x}" for window in windows for x in window["bystanders"]
+    ]
+    return {"windows": windows, "preemptions": preemptions, "problems": problems}
 
 
-def _preemption(job: Turns) -> dict[str, Any]:
-    """SIGTERM during a generation, and the same command as soon as the job has exited."""
+def _train(job: Turns, steps: int) -> list[float]:
     before = job.watch.step
+    job.train(steps)
+    return job.steps_s(before)
+
+
+def _fault(job: Turns, subject: str, act: str) -> Window:
+    """Strike, and wait until the job is at full strength."""
+    time.sleep(max(0.0, _middle_of_work_s(job, subject) - time.monotonic()))
+    struck_s = job.strike(subject, act)
+    noticed_s = None
+    if act != NO_MEMORY:
+        noticed_s = round(job.until_lost(subject, struck_s).mono_s - struck_s, 2)
+    job.until_whole()
+    while _saves_memory(job.job.folder.path):  # else the slower steps would become the reference
+        job.train(1)
+    return {"subject": subject, "act": act, "noticed_s": noticed_s}
+
+
+def _saves_memory(run: Path) -> bool:
+    """Whether a group has a smaller micro-batch, or more checkpointing, than the job's own."""
+    files = (run / FOLDER / "trainers").glob("*.json")
+    return any(
+        msgspec.json.decode(f.read_bytes(), type=History).savings != Savings() for f in files
+    )
+
+
+def _preemption(job: Turns) -> Window:
+    """SIGTERM during a generation, and the same command as soon as the job has exited."""
     time.sleep(max(0.0, _middle_of_work_s(job, "engine-0") - time.monotonic()))
     struck_s = time.monotonic()
     job.job.processes[SUPERVISOR].terminate()
@@ -90,7 +114,7 @@ def _preemption(job: Turns) -> dict[str, Any]:
     exit_s = round(time.monotonic() - struck_s, 2)
     job.start()
     job.train(1)
-    return {"subject": "job", "act": PREEMPTED, "exit_s": exit_s, "steps_s": job.steps_s(before)}
+    return {"subject": "job", "act": PREEMPTED, "exit_s": exit_s}
 
 
 def _middle_of_work_s(job: Turns, subject: str) -> float:
@@ -103,22 +127,33 @@ def _middle_of_work_s(job: Turns, subject: str) -> float:
     return last_s + fmean(span_s) - earlier_s
 
 
-def reference_s(figures: dict[str, Any]) -> list[float]:
-    return [step_s for job in figures["calm_s"] for step_s in job]
+def usual_s(window: Window) -> float:
+    """The median leaves out a step with a checkpoint, which therefore counts as a loss."""
+    return median(window["calm_s"])
 
 
-def lost_s(figures: dict[str, Any], window: dict[str, Any], steps: int | None = None) -> float:
+def lost_s(window: Window, steps: int | None = None) -> float:
     """In the window's first `steps` steps, or in all."""
     steps_s = window["steps_s"][:steps]
-    return sum(steps_s) - len(steps_s) * fmean(reference_s(figures))
+    return sum(steps_s) - len(steps_s) * usual_s(window)
+
+
+def kept_percent(windows: Sequence[Window]) -> float:
+    """Ten steps bear the whole loss of a fault, also if its window has more."""
+    needed_s = WINDOW_STEPS * sum(map(usual_s, windows))
+    return 100 * needed_s / (needed_s + sum(map(lost_s, windows)))
+
+
+def rounds(figures: dict[str, Any]) -> list[list[Window]]:
+    """The complete ones."""
+    windows, n = figures["windows"], len(FAULTS)
+    return [windows[i : i + n] for i in range(0, len(windows) - n + 1, n)]
 
 
 def aims(figures: dict[str, Any], *, timed: bool) -> dict[str, Aim]:
     found = {"problems": Aim(len(figures["problems"]), 0)}
-    if timed and figures["windows"]:
-        calm_s = reference_s(figures)
-        # Ten steps bear the whole loss, also that of a recovery which took more.
-        steps_s = [fmean(calm_s) + lost_s(figures, w) / WINDOW_STEPS for w in figures["windows"]]
-        kept = Aim.ratio([100 * s for s in calm_s], steps_s, KEPT_PERCENT, at_most=False)
-        found["throughput_kept_percent"] = kept
+    if timed and (trials := [kept_percent(windows) for windows in rounds(figures)]):
+        kept = found["throughput_kept_percent"] = Aim.mean(trials, KEPT_PERCENT, at_most=False)
+        if kept.interval:
+            found["error_points"] = Aim(kept.error, ERROR_POINTS)
     return found
