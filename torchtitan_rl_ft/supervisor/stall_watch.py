@@ -226,11 +226,12 @@ class StallWatch:
                     part.asleep_s = 0.0
 
     def _assign_limits(self) -> None:
-        """Give each part the largest limit among its processes' phases. A stalled part's limit
-        never falls."""
+        """Give each part the largest limit and patience among its processes' phases. A stalled
+        part's limit never falls."""
         for part in self.parts.values():
             learned_s = max(self.limits.of(record.phase) for record in part.records)
             part.limit_s = max(learned_s, part.limit_s) if part.stall_s else learned_s
+            part.patience_s = max(self.limits.patience_s(record.phase) for record in part.records)
 
     def _emit_stall_events(self) -> None:
         """Emit a `Stall` event for each role or engine whose stall has just become notable, or has

@@ -9,6 +9,10 @@ schedulers of an engine. A part *stalls* while none of its processes does any of
 A stall that outlasts its limit is a *hang*. A long GPU kernel is a stall too, and looks just like a
 hang from outside. So the limit is learned from the stalls that the job has survived.
 
+A mistaken kill costs a restart, so that limit is generous. Long before it, when the stall outlasts
+the job's *patience*, the job *sets the part aside* if others can do its work. The part keeps
+running, and gets work again if its stall ends.
+
 `Part` measures the current stall of one part, and `StallLimits` learns the limits. Neither does any
 I/O: supervisor/stall_watch.py feeds them readings and reports the hangs.
 """
@@ -38,6 +42,12 @@ STALL_FACTOR = 3.0
 STEP_SHARE = 0.5
 """Every limit is at least this fraction of the usual step time, because longer steps have longer
 kernels."""
+
+SHORTEST_PATIENCE_S = 3.0
+"""No part is set aside for a shorter stall. The pulse cannot tell one of two beats from work."""
+
+PATIENCE_STEP_SHARE = 0.1
+"""The patience is at least this fraction of the usual step time."""
 
 AFTER_KILL_S = 60.0
 """After a process is killed as hung, the limit on a stall in that phase doubles, and is at least
@@ -105,6 +115,9 @@ class Part:
     limit_s: float = 0.0
     """The learned limit on the current stall. supervisor/stall_watch.py sets it, and never lowers
     it during a stall."""
+    patience_s: float = math.inf
+    """How long the job waits for the part before it sets the part aside. supervisor/stall_watch.py
+    sets it."""
     builds: bool = False
     """Whether a child process, such as a compiler, used the CPU between the last two readings."""
     activities: dict[str, Activity] = field(default_factory=dict)
@@ -154,6 +167,10 @@ class Part:
     @property
     def _waits_for_compiler(self) -> bool:
         return any(_COMPILER_LOCKS.match(record.where) for record in self.records)
+
+    def is_late(self, allowed_s: float) -> bool:
+        """Return whether the stall has outlasted the patience, and `recovery.allowed_stall_s`."""
+        return self.stall_s > max(self.patience_s, allowed_s)
 
     def has(self, records: Sequence[PhaseRecord]) -> bool:
         """Return whether `records` are of the same processes as this part's, in the same order."""
@@ -317,6 +334,14 @@ class StallLimits:
         if phase in self._raised:
             return max(limit_s, self._raised[phase].limit_s)
         return limit_s
+
+    def patience_s(self, phase: str) -> float:
+        """Return how long a part may stall in `phase` before it is set aside. Like the limit, that
+        is infinite until the phase is known."""
+        if phase not in self.known:
+            return math.inf
+        least_s = max(SHORTEST_PATIENCE_S, PATIENCE_STEP_SHARE * self.usual_step_s)
+        return max(least_s, STALL_FACTOR * self.longest_s.get(phase, 0.0))
 
     def survived(self, phase: str, stall_s: float) -> None:
         """Record that a part has gone back to work after a stall of `stall_s` in `phase`."""
