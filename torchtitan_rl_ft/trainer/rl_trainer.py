@@ -23,7 +23,7 @@ from typing_extensions import override
 
 from torchtitan_rl_ft.base.events import types as ev
 from torchtitan_rl_ft.base.exit_codes import ExitCode
-from torchtitan_rl_ft.base.liveness import pulse
+from torchtitan_rl_ft.base.liveness import progress, pulse
 from torchtitan_rl_ft.base.liveness.phase_limits import request_limit_s
 from torchtitan_rl_ft.config.derived.lora import (
     keeps_base_as_reference,
@@ -174,6 +174,7 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
         self.batcher = build_batcher(config, self.model_config, self.parallel_dims.asked)
         self._throughput = self._build_throughput()
         self._memory.catch_up(self.batcher, self.link)
+        self._report_backward_progress()
         self._warm_up()
 
         if standby.is_standby():
@@ -259,6 +260,15 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
             self.model_config, processor.num_flops_per_token, training.seq_len, adapter=adapter
         )
         return Throughput(processor, flops, training.mixed_precision_param, self.link)
+
+    def _report_backward_progress(self) -> None:
+        """Count each gradient as progress. A backward pass is one native call, so all of it would
+        be a stall, and the job would learn to wait that long for a group that hangs."""
+        for part in self.model_parts:
+            for parameter in part.parameters():
+                # For a parameter that FSDP offloads, a hook would make each copy synchronous.
+                if parameter.requires_grad and parameter.device.type == self.device.type:
+                    parameter.register_post_accumulate_grad_hook(lambda _: progress.advance())
 
     def _warm_up(self) -> None:
         """Compile and initialize lazily now, while no other group waits for this one."""
