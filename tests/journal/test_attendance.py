@@ -17,7 +17,7 @@ class Run:
     """Three groups wait for the first batch, which has just been sealed."""
 
     def __init__(self, folder):
-        self.now_s, self.dead, self.frozen = 0.0, set(), set()
+        self.now_s, self.dead, self.frozen, self.aside = 0.0, set(), set(), set()
         self.journal = Journal.open(folder / "journal", events=EventList())
         self.ledger = make_ledger(
             self.journal,
@@ -26,6 +26,7 @@ class Run:
             publishes=False,
             mono_s=lambda: self.now_s,
             gone=lambda group: group.replica_id in self.dead,
+            set_aside=self.aside.__contains__,
         )
         for group in GROUPS:
             self.ledger.attach(group)
@@ -65,6 +66,34 @@ def test_a_quorum_waits_for_a_group_whose_poll_has_not_returned_yet(run):
     run.next(0)
     assert run.quorum("two", 0, 1) == [False, False]
     assert run.quorum("three", 0, 1, 2) == [True] * 3
+
+
+def test_nobody_waits_for_a_group_that_is_set_aside_but_it_is_not_dead(run):
+    run.begin(0, 1, 2)
+    run.aside.add(2)
+    assert run.ledger.absent_groups(0) == [2] and run.ledger.absent_groups(2) == []
+    assert run.ledger.dead_groups() == []
+    assert run.next(0) is None and isinstance(run.next(1), NextBatch)
+    assert run.quorum("second", 0, 1) == [True, True]
+
+
+def test_a_group_that_wakes_learns_that_the_others_have_left_its_attempt(run):
+    run.begin(0, 1, 2)
+    run.aside.add(2)
+    run.next(0), run.next(1)
+    assert all(run.quorum("second", 0, 1))
+    run.aside.clear()
+    assert run.ledger.absent_groups(2) == [0, 1] and run.ledger.absent_groups(0) == []
+    run.next(2)
+    assert run.ledger.absent_groups(2) == [] == run.ledger.absent_groups(0)
+
+
+def test_nobody_is_absent_from_a_retry_under_the_same_key(run):
+    run.begin(0, 1, 2)
+    for group in range(3):
+        run.next(group)
+    assert run.ledger.quorum_formed(GROUPS[0], "first", [0, 1, 2])
+    assert run.ledger.absent_groups(0) == []
 
 
 def test_all_members_get_one_answer_although_the_wait_ends_between_them(run):

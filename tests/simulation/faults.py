@@ -11,6 +11,7 @@ import torch
 from simulation.rollout_process import SAMPLES
 from simulation.scenario import CHANCES
 from torchtitan_rl_ft.base.host.process import EXIT_WAIT_S
+from torchtitan_rl_ft.base.liveness.stalls import SHORTEST_PATIENCE_S
 from torchtitan_rl_ft.config.sections import RolloutSection
 from torchtitan_rl_ft.trainer.memory.history import LONGEST_WAIT_S
 
@@ -104,9 +105,22 @@ class Faults:
         process.freeze(self.lasts(self.rng.uniform(1, 40)))
 
     def hang(self, process):
-        """Its heartbeats continue until the supervisor kills it."""
-        process.sleep(self.lasts(self.rng.uniform(15, 60) + 2 * self.scenario.pace_s))
+        """It works again after a stall, or the supervisor kills it."""
+        if self.rng.random() < 0.5:
+            return self.stall(process, self.rng.uniform(3, 15) + self.scenario.pace_s)
+        self.stall(process, self.rng.uniform(15, 60) + 2 * self.scenario.pace_s)
         process.kill()
+
+    def stall(self, process, seconds):
+        """Its heartbeats continue, unless the supervisor sets it aside."""
+        self.lasts(seconds + 2 * self.scenario.pace_s)
+        process.sleep(SHORTEST_PATIENCE_S)
+        able = [p for p in self.world.living() if p is not process and not p.aside and p.passes]
+        if process.loop.phases.phase == "forward_backward":
+            process.aside = len(able) >= self.scenario.min_groups
+        self.world.seen["set aside"] += process.aside
+        process.sleep(seconds - SHORTEST_PATIENCE_S)
+        process.aside = False
 
     def cut_off(self, process):
         """It reaches its peers, but not the ledger."""

@@ -71,6 +71,8 @@ class Manager:
     def silent_s(self):
         if self.left_s is not None:
             return self.world.now - self.left_s
+        if self.process.aside:
+            return math.inf
         return 0.0 if self.process.running else self.world.now - self.process.stopped_s
 
     def _quorum(self, step):

@@ -51,6 +51,7 @@ class RolloutProcess:
                 note=ExitNote(world.folder / "exit.json", str(world.jobs)),
             ),
             gone=lambda member: not (scenario.remote or world.processes[member.pid - 1].alive),
+            set_aside=lambda slot: any(p.aside and p.slot == slot for p in world.living()),
         )
         self.ledger.scoring.reviewer = self
         self.routes = {r.path.partition("{")[0]: r.handler for r in service.routes(self.ledger)}
@@ -215,7 +216,7 @@ class Connection:
         request = SimpleNamespace(
             body=body, query=query, match_info={"batch_id": path[len(route) :]}
         )
-        if current() is None or route.endswith("dead"):
+        if current() is None or route.endswith(("dead", "absent")):
             return self._at_once(route, request)
         process, faults, deadline = current(), self.world.faults, Deadline(deadline_s)
         point, pause_s = route.split("/")[-1] or "batch", 0.05

@@ -26,6 +26,32 @@ def test_nobody_waits_for_a_process_that_never_ends(mode, point):
     assert fields(world, "commit", "participants")[1] == 2 and len(world.processes) == 4
 
 
+def stall(seconds):
+    def strike(process):
+        process.world.faults.delayed = True
+        process.world.faults.stall(process, seconds)
+
+    return strike
+
+
+@pytest.mark.parametrize("mode", MODES[:3], ids=str)
+@pytest.mark.parametrize("groups", [2, 3])
+def test_the_others_train_while_a_group_stalls_and_it_returns_without_a_restart(mode, groups):
+    patient = {"fault_tolerance.process_group_timeout_ms": 240_000}
+    world = run((stall(60), 1, 2, "pass"), groups=groups, keys=patient, **mode)
+    assert fields(world, "commit", "participants") == [groups, *[groups - 1] * 2, groups, groups]
+    first, second = fields(world, "commit", "s")[:2]
+    assert second - first < 60 and not world.seen["sum timed out"]
+    assert len(world.processes) == groups and not world.rewinds
+
+
+@pytest.mark.parametrize("seconds", [3.1, 4, 5, 7, 60])
+def test_a_stall_changes_no_bit_whenever_it_ends(seconds):
+    calm, stalled = run(rows=2), run((stall(seconds), 0, 2, "pass"), rows=2)
+    assert stalled.seen["set aside"] == 1 and len(stalled.processes) == 2
+    assert torch.equal(calm.served.weights, stalled.served.weights)
+
+
 def test_a_process_that_never_ends_keeps_no_step_from_being_saved():
     world = run(("kill that never ends", None, 4, "save"), groups=2)
     assert 3 in fields(world, "checkpoint", "step")

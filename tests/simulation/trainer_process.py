@@ -12,6 +12,7 @@ from simulation.oracle import InnerStep, flat
 from simulation.quorums import Group
 from simulation.rollout_process import Connection
 from simulation.virtual_time import Died, Process, current
+from torchtitan_rl_ft.base.liveness.leases import replica_name
 from torchtitan_rl_ft.base.liveness.phase_limits import request_limit_s
 from torchtitan_rl_ft.base.rpc.client import RoleRefused, RoleUnreachable
 from torchtitan_rl_ft.base.version import Version
@@ -24,7 +25,6 @@ from torchtitan_rl_ft.trainer.colocation.device_turns import Turns
 from torchtitan_rl_ft.trainer.group_link import GroupLink
 from torchtitan_rl_ft.trainer.memory.savings import MemorySaver
 from torchtitan_rl_ft.trainer.process import preemption
-from torchtitan_rl_ft.trainer.replica.group import replica_name
 from torchtitan_rl_ft.trainer.titan import AsyncMode
 
 
@@ -37,6 +37,7 @@ class TrainerProcess(Process):
         self.loop = self.group = self.checkpointer = self.end = None
         self.notice, self.point, self.stopped_s, self.cut_off_s = "", "start", 0.0, 0.0
         self.stuck_until_s = 0.0  # set if it never ends: when its role moves to other devices
+        self.aside = False
         self.trail, self.passes = [], []  # its points, and the samples that it has computed
         self.faulty = self.flipped = self.inherited = self.stays_wrong = self.offloaded = False
 

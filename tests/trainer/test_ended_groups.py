@@ -92,7 +92,7 @@ def test_a_group_that_the_ledger_stops_hearing_is_not_waited_for_in_a_sum(tmp_pa
         fill(run)
         run.order(1, "allreduce", act="stop")
         run.wait_for(lambda: run.events("refuse"), "the refusal", 25)
-        assert "trainer-1 ended during a collective" in run.events("refuse")[0]["cause"]
+        assert "trainer-1 dropped out during a collective" in run.events("refuse")[0]["cause"]
         run.processes["trainer-1"][0].send_signal(signal.SIGCONT)
         wait_commits(run, 2)
         assert_each_step_once(run)

@@ -11,14 +11,17 @@ Two rules prevent that:
 2. The members of a new quorum ask whether it is complete. If it lacks a group that is on its way,
    they all request another one, before they connect or heal.
 
-Neither affects safety, so a restarted ledger starts with no state.
+A group that asks for a batch has left its attempt. The others learn that here, because NCCL would
+not tell them, and they would wait for it in a collective.
+
+None of this affects safety, so a restarted ledger starts with no state.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Collection
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from torchtitan_rl_ft.journal.members import Members
 
@@ -31,6 +34,7 @@ class _Attempt:
     began_s: float
     until_s: float = math.inf  # when the wait for its members ends
     grace_s: float = 0.0
+    left: set[int] = field(default_factory=set)  # replica ids
 
 
 class Attendance:
@@ -42,6 +46,7 @@ class Attendance:
         self._waiting: set[str] = set()
         self._expected_until_s: dict[str, float] = {}
         self._attempts: dict[str, _Attempt] = {}  # by uuid
+        self._joined: dict[int, _Attempt] = {}  # by replica id, also if nobody waits for the group
         self._quorums: dict[str, _Attempt | None] = {}  # by key; None if it was incomplete
 
     def waits(self, uuid: str) -> None:
@@ -51,9 +56,17 @@ class Attendance:
         longer would cost more than a step without them.
         """
         self._waiting.add(uuid)
+        if uuid in self._members:
+            replica_id = self._members.replica_of(uuid)
+            if (joined := self._joined.pop(replica_id, None)) is not None:
+                joined.left.add(replica_id)
         if (attempt := self._attempts.pop(uuid, None)) is not None:
             until_s = 2 * self._clock() - attempt.began_s + attempt.grace_s
             attempt.until_s = min(attempt.until_s, until_s)
+
+    def have_left(self, replica_id: int) -> set[int]:
+        """The groups that have left the attempt in which this group still is."""
+        return self._joined[replica_id].left if replica_id in self._joined else set()
 
     def allow(self, grace_s: float) -> None:
         """The members that are in an attempt may return this much further apart."""
@@ -92,7 +105,14 @@ class Attendance:
                 del self._quorums[next(iter(self._quorums))]
         if (attempt := self._quorums[key]) is not None:
             self._attempts[uuid] = attempt
+            if uuid in self._members:
+                self._join(self._members.replica_of(uuid), attempt)
         return attempt is not None
+
+    def _join(self, replica_id: int, attempt: _Attempt) -> None:
+        if replica_id in attempt.left:  # the same groups try again under the same key
+            attempt.left.clear()
+        self._joined[replica_id] = attempt
 
     def _lacks_one(self, replica_ids: Collection[int]) -> bool:
         return any(

@@ -279,6 +279,12 @@ class LedgerClient:
         process."""
         return set(self._rpc.get("/v1/ledger/dead", deadline_s=deadline_s)["replica_ids"])
 
+    def absent_groups(self, deadline_s: float) -> set[int]:
+        """Return the replica ids of the groups that this group's collectives need not wait for."""
+        own_id = self.member.replica_id
+        answer = self._rpc.get("/v1/ledger/absent", deadline_s=deadline_s, replica_id=own_id)
+        return set(answer["replica_ids"])
+
     def _post(
         self, route: str, request: msgspec.Struct, response: type[T], deadline_s: float = 0.0
     ) -> T:

@@ -109,6 +109,7 @@ class Ledger:
         evaluations: Evaluations | None = None,
         mono_s: Callable[[], float] = clock.now,
         gone: Callable[[Member], bool] = process_gone,
+        set_aside: Callable[[int], bool] = lambda replica_id: False,
     ) -> None:
         """Take charge of a run's history, from where its journal has left off.
 
@@ -138,6 +139,7 @@ class Ledger:
             evaluations: The job's evaluations. A step's line of metrics waits for its evaluation.
             mono_s: The clock of all time limits.
             gone: Returns whether a member's process has ended.
+            set_aside: Returns whether the supervisor has set a group aside, because it stalls.
         """
         self.journal = journal
         self._events = events
@@ -163,7 +165,9 @@ class Ledger:
         self._publishes = publishes
         self._copies = copies
         self._keeps_publisher, self._last_publisher = keeps_publisher, ""
-        self._members = Members(journal.members(), ttl_s=live_ttl_s, mono_s=mono_s, gone=gone)
+        self._members = Members(
+            journal.members(), ttl_s=live_ttl_s, mono_s=mono_s, gone=gone, set_aside=set_aside
+        )
         self._metrics = StepMetrics(metrics_path, journal, of_run, evaluations)
         self._metrics.flush()
         self._duties = Duties(journal, self._members, lease_s=lease_s, mono_s=self._members.clock)
@@ -928,6 +932,12 @@ class Ledger:
         the journal.
         """
         return self._members.dead_groups()
+
+    def absent_groups(self, asker: int) -> list[int]:
+        """Return the replica ids of the groups for which a collective of the group `asker` would
+        wait in vain: they are dead, are set aside, or have left its attempt."""
+        living = self._members.groups_set_aside() | self._attendance.have_left(asker)
+        return sorted({*self.dead_groups(), *(living - {asker})})
 
     def status(self) -> dict[str, Any]:
         """Return the state of the history, the members and the run as JSON, for the status

@@ -47,9 +47,11 @@ class Members:
         ttl_s: float = LIVE_TTL_S,
         mono_s: Callable[[], float] = clock.now,
         gone: Callable[[Member], bool] = process_gone,
+        set_aside: Callable[[int], bool] = lambda replica_id: False,
     ) -> None:
         """`known` are the members from before a restart. Each gets `ttl_s` to report."""
         self._ttl_s, self.clock, self._gone = ttl_s, mono_s, gone
+        self._set_aside = set_aside
         self._entries = {m.uuid: _Entry(m, self.clock()) for m in known}
 
     def __contains__(self, uuid: str) -> bool:
@@ -89,8 +91,10 @@ class Members:
         return any(entry.busy and self.responsive(uuid) for uuid, entry in self._entries.items())
 
     def responsive(self, uuid: str) -> bool:
-        """Whether the member was heard from so recently that others should wait for it."""
-        return self.alive(uuid) and self.clock() - self._entries[uuid].seen_mono_s <= BUSY_TTL_S
+        """Whether others should wait for it: it was heard from recently, and is not set aside."""
+        if not self.alive(uuid) or self._set_aside(self.replica_of(uuid)):
+            return False
+        return self.clock() - self._entries[uuid].seen_mono_s <= BUSY_TTL_S
 
     def alive(self, uuid: str) -> bool:
         entry = self._entries.get(uuid)
@@ -104,6 +108,9 @@ class Members:
     def dead_groups(self) -> list[int]:
         known = {entry.member.replica_id for entry in self._entries.values()}
         return sorted(known - {self.replica_of(uuid) for uuid in self.living()})
+
+    def groups_set_aside(self) -> set[int]:
+        return set(filter(self._set_aside, map(self.replica_of, self._entries)))
 
     def replica_of(self, uuid: str) -> int:
         return self._entries[uuid].member.replica_id

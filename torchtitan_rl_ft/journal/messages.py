@@ -64,6 +64,10 @@ class NextQuery(Struct):
     history_id: str = msgspec.field(name="token", default="")
 
 
+class AbsentQuery(Struct):
+    replica_id: int
+
+
 class NextBatch(Struct, frozen=True, tag_field="status", tag="ready"):
     """The wire form of `client.Ready`."""
 

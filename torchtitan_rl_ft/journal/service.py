@@ -118,6 +118,11 @@ def routes(ledger: Ledger) -> list[web.RouteDef]:
     async def dead(request: web.Request) -> web.Response:
         return _json({"replica_ids": ledger.dead_groups()})
 
+    async def absent(request: web.Request) -> web.Response:
+        with _http_errors(ledger):
+            query = msgspec.convert(dict(request.query), m.AbsentQuery, strict=False)
+        return _json({"replica_ids": ledger.absent_groups(query.replica_id)})
+
     # All groups ask for a batch at the same time. With this lock, the first request hashes the
     # file, and the others find it verified.
     verifying = asyncio.Lock()
@@ -166,6 +171,7 @@ def routes(ledger: Ledger) -> list[web.RouteDef]:
         web.get("/v1/ledger/next", next_batch),
         web.get("/v1/ledger/status", status),
         web.get("/v1/ledger/dead", dead),
+        web.get("/v1/ledger/absent", absent),
         web.get(r"/v1/batches/{batch_id:\d+}", batch_bytes),
     ]
 

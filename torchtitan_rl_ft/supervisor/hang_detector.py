@@ -1,9 +1,8 @@
 """Kills the roles and ranks that hang (see base/liveness/stalls.py and
-base/liveness/phase_limits.py).
+base/liveness/phase_limits.py). Until then, it sets aside a replica group that stalls in its pass.
 
 It runs in the supervisor, or in the launcher of a group that was started by hand. It cannot run
-inside a rank, where no Python code runs while the GIL is held. torchft's native heartbeat thread
-would keep such a rank in the quorum, and block all other groups.
+inside a rank, where no Python code runs while the GIL is held.
 """
 
 from __future__ import annotations
@@ -25,6 +24,7 @@ from torchtitan_rl_ft.base.events import types as ev
 from torchtitan_rl_ft.base.events.log import EventSink
 from torchtitan_rl_ft.base.files import write_atomic
 from torchtitan_rl_ft.base.host import process
+from torchtitan_rl_ft.base.liveness.leases import Leases, replica_name
 from torchtitan_rl_ft.base.liveness.phase_file import (
     FIRST,
     TRAINER_PHASES,
@@ -40,6 +40,7 @@ from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.schema.keys import load_schema
 from torchtitan_rl_ft.supervisor.hang_limits import job_limits
 from torchtitan_rl_ft.supervisor.launchers.base import Place, PlaceLost
+from torchtitan_rl_ft.supervisor.role_spec import replica_id
 from torchtitan_rl_ft.supervisor.stall_watch import StallWatch, keep_looking
 
 logger = logging.getLogger(__name__)
@@ -90,6 +91,8 @@ class HangDetector:
         earlier = self._stored if resolved.sections.recovery.calc_ft_timeouts else Learned({})
         self._watch = StallWatch(events, self._call, StallLimits(earlier.longest_s, earlier.step_s))
         self._finished: set[str] = set()
+        self._leases = Leases(self._folder)
+        self._aside: set[str] = set()
         # A phase in `longest_s` has finished too, even if `finished` lacks it.
         self._note_finished([*earlier.finished, *earlier.longest_s])
 
@@ -119,8 +122,41 @@ class HangDetector:
                 for record in guilty:
                     await self._call(record, process.kill, record.id, signal.SIGKILL)
                 break  # the others may have been waiting for this one
-        if parts and self._only is None:
-            self._store()
+        if self._only is None:
+            self._set_aside()
+            if parts:
+                self._store()
+
+    def _set_aside(self) -> None:
+        """Tell the lighthouse, the ledger and the groups which groups are set aside now."""
+        aside = self._groups_to_set_aside()
+        with unless_storage_fails():
+            self._leases.set_aside([replica_name(replica_id(name)) for name in aside])
+        for name in aside.keys() - self._aside:
+            record, stall_s = aside[name].suspects()[0], aside[name].stall_s
+            cause = f"{name} is set aside: {record.who} has done no work for {stall_s:.1f} s"
+            ev.emit(self._events, ev.Warn, cause=f"{cause} at {record.where}", step=record.step)
+        self._aside = set(aside)
+
+    def _groups_to_set_aside(self) -> dict[str, Part]:
+        """Return the groups that are late in their pass, from the moment when another group waits
+        for their gradients, and as long as enough others can train.
+
+        Only a pass counts, because no group can take over a publish or a save from a living one.
+        """
+        sections = self._job.sections
+        groups = [part for part in self._watch.parts.values() if part.records[0].rank.isdigit()]
+        late = [group for group in groups if group.is_late(sections.recovery.allowed_stall_s)]
+        able = [g for g in groups if g not in late and all(r.settled for r in g.records)]
+        if len(able) < sections.fault_tolerance.min_replica_size:
+            return {}
+        awaited = any(record.phase == "reduce" for group in able for record in group.records)
+        return {
+            record.name: group
+            for group in late
+            for record in group.records
+            if record.phase == "forward_backward" and (awaited or record.name in self._aside)
+        }
 
     def _note_finished(self, keys: Iterable[str]) -> None:
         """Record that a rank has finished these phases, which can lift their fixed limits."""

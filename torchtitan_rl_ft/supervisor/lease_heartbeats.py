@@ -3,7 +3,8 @@ exit.
 
 The server runs with a short timeout. The lighthouse role sends it heartbeats on behalf of every
 group whose lease (base/liveness/leases.py) holds. A group that has ended drops out after the short
-timeout, and a silent one only after `fault_tolerance.heartbeat_timeout_ms`.
+timeout, as does one that is set aside. A silent one drops out only after
+`fault_tolerance.heartbeat_timeout_ms`.
 """
 
 from __future__ import annotations
@@ -49,7 +50,8 @@ class LeaseWatch:
             self._first_seen_s[renewal] = before.get(renewal, now_s)
             silent_s = now_s - self._first_seen_s[renewal]
             if not lease.ended and silent_s < self._valid_s:
-                holding.append(member)
+                if not self._leases.is_set_aside(member):
+                    holding.append(member)
             elif silent_s > self._valid_s + KEEP_EXPIRED_S:
                 with contextlib.suppress(OSError):
                     self._leases.remove(member)

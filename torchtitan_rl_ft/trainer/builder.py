@@ -194,6 +194,7 @@ def join(config: TrainerConfig, loop: Loop, rank: Rank, secret: str) -> None:
         around_heal=lambda: long_work(rank.link),
         before_overwrite=rank.checkpointer.maybe_wait_for_staging,
         dead_groups=loop.recovery.dead_groups,
+        absent_groups=loop.recovery.absent_groups,
         any_replaced=any_replaced,
         is_complete=dataclasses.replace(loop.ledger, link=link).is_complete,
     )

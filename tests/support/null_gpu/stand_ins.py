@@ -13,6 +13,7 @@ from torchtitan.distributed.activation_checkpoint import SelectiveAC
 from torchtitan.models.common.attention import FlexAttention
 
 from torchtitan_rl_ft.base.host import syscalls
+from torchtitan_rl_ft.base.liveness.leases import replica_name
 from torchtitan_rl_ft.config.planning.passes import EXPERT_IMBALANCE
 from torchtitan_rl_ft.journal.client import LedgerClient
 from torchtitan_rl_ft.journal.specimens import Origins, Span
@@ -25,7 +26,7 @@ from torchtitan_rl_ft.trainer.guards.rerun import Rerun, Ruling
 from torchtitan_rl_ft.trainer.losses import reference
 from torchtitan_rl_ft.trainer.publishing import uploads
 from torchtitan_rl_ft.trainer.publishing.announcer import Announcer
-from torchtitan_rl_ft.trainer.replica.group import Quorum, ReplicaGroup, replica_name
+from torchtitan_rl_ft.trainer.replica.group import Quorum, ReplicaGroup
 from torchtitan_rl_ft.trainer.semi_sync import fragment_stream, inner_screen, windows
 from torchtitan_rl_ft.trainer.step import coverage
 from torchtitan_rl_ft.weights import carried, manifest, shard_writer, shards

@@ -3,6 +3,9 @@
 The first rank of a group writes one file, named after the group's id in torchft, and touches it
 with each heartbeat. The lease has ended once the group releases it or its process has exited. A
 missing or unreadable file proves nothing, and neither does a pid on another host.
+
+An empty file beside the leases says that the supervisor has set a group aside (stalls.py). While it
+exists, the group has no heartbeat at the lighthouse, and the other groups do not wait for it.
 """
 
 from __future__ import annotations
@@ -11,6 +14,7 @@ import contextlib
 import json
 import os
 import socket
+from collections.abc import Collection
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -19,6 +23,14 @@ from torchtitan_rl_ft.base.host.local_folder import synced_folder
 from torchtitan_rl_ft.base.host.process import can_run
 from torchtitan_rl_ft.base.run_folder import ProcessId, RunFolder
 from torchtitan_rl_ft.base.storage.polling import names_in, read_small
+
+REPLICA_PREFIX = "torchtitan_ft_"
+_ASIDE = ".aside"
+
+
+def replica_name(replica_id: int) -> str:
+    """Return a group's name in torchft, which appends ":" and a random id for each process."""
+    return f"{REPLICA_PREFIX}{replica_id:05d}"
 
 
 @dataclass(frozen=True)
@@ -76,6 +88,23 @@ class Leases:
     def has_ended(self, member: str) -> bool:
         lease = self.read(member)
         return lease is not None and lease.ended
+
+    def set_aside(self, names: Collection[str]) -> None:
+        """Set aside the groups with these names in torchft, and no others."""
+        for name in set(self.names_set_aside()).symmetric_difference(names):
+            path = self._folder / f"{name}{_ASIDE}"
+            if name in names:
+                self._folder.mkdir(parents=True, exist_ok=True)
+                path.touch()
+            else:
+                path.unlink(missing_ok=True)
+
+    def names_set_aside(self) -> list[str]:
+        return [n.removesuffix(_ASIDE) for n in names_in(self._folder) if n.endswith(_ASIDE)]
+
+    def is_set_aside(self, member: str) -> bool:
+        """`member` is a group's name, or the id of one of its processes."""
+        return os.path.exists(self._folder / f"{member.partition(':')[0]}{_ASIDE}")
 
     def _path(self, member: str) -> Path:
         return self._folder / f"{member}.lease"

@@ -46,8 +46,8 @@ kernels."""
 SHORTEST_PATIENCE_S = 3.0
 """No part is set aside for a shorter stall. The pulse cannot tell one of two beats from work."""
 
-PATIENCE_STEP_SHARE = 0.1
-"""The patience is at least this fraction of the usual step time."""
+PATIENCE_FACTOR, PATIENCE_STEP_SHARE = 2.0, 0.1
+"""What `STALL_FACTOR` and `STEP_SHARE` are to the limit, these are to the patience."""
 
 AFTER_KILL_S = 60.0
 """After a process is killed as hung, the limit on a stall in that phase doubles, and is at least
@@ -341,7 +341,7 @@ class StallLimits:
         if phase not in self.known:
             return math.inf
         least_s = max(SHORTEST_PATIENCE_S, PATIENCE_STEP_SHARE * self.usual_step_s)
-        return max(least_s, STALL_FACTOR * self.longest_s.get(phase, 0.0))
+        return max(least_s, PATIENCE_FACTOR * self.longest_s.get(phase, 0.0))
 
     def survived(self, phase: str, stall_s: float) -> None:
         """Record that a part has gone back to work after a stall of `stall_s` in `phase`."""

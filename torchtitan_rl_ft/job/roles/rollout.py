@@ -21,6 +21,7 @@ from torchtitan_rl_ft.base.host import hangup
 from torchtitan_rl_ft.base.host.network import own_address
 from torchtitan_rl_ft.base.host.storage import mount_of
 from torchtitan_rl_ft.base.liveness import clock, phase_file
+from torchtitan_rl_ft.base.liveness.leases import Leases, replica_name
 from torchtitan_rl_ft.base.liveness.loop_beats import beating
 from torchtitan_rl_ft.base.rpc.server import make_app, start
 from torchtitan_rl_ft.base.run_folder import RunFolder, is_supervised, start_count
@@ -273,6 +274,7 @@ def _ledger(
     sections, folder = resolved.sections, resolved.run_folder
     plan = JobPlan.of(sections)
     crosses_nodes = plan.on_cluster and plan.publishes_to_memory
+    leases = Leases(folder)
     return Ledger(
         journal,
         events=events,
@@ -294,6 +296,7 @@ def _ledger(
         join_timeout_s=sections.fault_tolerance.join_timeout_ms / 1000,
         of_run=EttrMetrics.of(resolved),
         evaluations=evaluations,
+        set_aside=lambda replica_id: leases.is_set_aside(replica_name(replica_id)),
     )
 
 

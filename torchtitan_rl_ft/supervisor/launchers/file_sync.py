@@ -4,7 +4,8 @@ Network file systems cache directory listings and lose concurrent appends. So a 
 node keeps these files in a private folder (`RunFolder.live`), and each poll of its place exchanges
 them:
 
-    notice, to the node     addresses of the head's roles, ended leases, the fatal error, a pause
+    notice, to the node     addresses of the head's roles, ended leases, groups that are set aside,
+                            the fatal error, a pause
     report, to the head     events, phases, leases, device claims, a standby's URL, a storage error
 
 Both carry the whole state, so a lost message needs no repair. The head keeps its copies of phases,
@@ -52,6 +53,8 @@ class Notice:
     paused: str | None = None
     """Why the job waits for its storage. Empty if it does not, and None if it never does."""
 
+    set_aside: Collection[str] = ()
+
 
 @dataclass(frozen=True)
 class Report:
@@ -80,6 +83,7 @@ def receive_notice(live: RunFolder, notice: Notice) -> None:
     leases = Leases(live)
     for member in set(notice.ended_leases) - set(leases.members()):
         leases.store_remote(member, ended=True)
+    leases.set_aside(notice.set_aside)
     if notice.fatal is not None:
         fatal.declare(live, notice.fatal.exit_code, notice.fatal.cause)
 
@@ -128,6 +132,7 @@ class RunSync:
                 [member for member in self.leases.members() if self.leases.has_ended(member)],
                 error,
                 paused=pause.cause() if pause.board_for(self.folder.path) else None,
+                set_aside=self.leases.names_set_aside(),
             )
         return self._notice
 

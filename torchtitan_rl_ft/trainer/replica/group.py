@@ -26,8 +26,8 @@ from typing_extensions import override
 
 from torchtitan_rl_ft.base.liveness import progress
 from torchtitan_rl_ft.base.liveness.epochs import EPOCH_ENV
-from torchtitan_rl_ft.base.liveness.leases import Leases
-from torchtitan_rl_ft.base.run_folder import LIGHTHOUSE_ENV, RUN_ENV, RunFolder
+from torchtitan_rl_ft.base.liveness.leases import REPLICA_PREFIX, Leases, replica_name
+from torchtitan_rl_ft.base.run_folder import LIGHTHOUSE_ENV, RUN_ENV, RunFolder, is_supervised
 from torchtitan_rl_ft.config.sections import FaultToleranceSection
 from torchtitan_rl_ft.config.sections.fault_tolerance import HEARTBEAT_INTERVAL_MS
 from torchtitan_rl_ft.models.platform import loopback
@@ -48,17 +48,11 @@ from torchtitan_rl_ft.trainer.titan import Configurable, TorchFTManager
 logger = logging.getLogger(__name__)
 
 STATE_KEY = "rl"
-REPLICA_PREFIX = "torchtitan_ft_"
 
 QUORUM_STRETCH = 1000
 """torchft cannot extend a quorum request that is under way, but we want to keep waiting while other
 groups are at work. We therefore multiply its timeout and its retries by this factor, and end the
 wait ourselves, with `QuorumDeadline`."""
-
-
-def replica_name(replica_id: int) -> str:
-    """Return a group's name in torchft, which appends ":" and a random id for each process."""
-    return f"{REPLICA_PREFIX}{replica_id:05d}"
 
 
 def _member_prefix(replica_id: int) -> str:
@@ -163,6 +157,10 @@ class GroupHooks:
     """Asks the ledger for the replica ids of dead groups. It is called from threads other than the
     training loop's."""
 
+    absent_groups: Callable[[], set[int]] = set
+    """Like `dead_groups`, but also returns the living groups that a collective would wait for in
+    vain."""
+
     any_replaced: Callable[[list[str]], bool] = lambda members: False
     """Returns whether the supervisor has replaced the process of one of these members. Such a
     quorum is skipped. It is called on torchft's thread."""
@@ -199,7 +197,7 @@ class ReplicaGroup(TorchFTManager):
         run = os.environ.get(RUN_ENV)
         self._leases = Leases(RunFolder(run)) if run else None
         self._renewal: LeaseRenewal | None = None
-        self._lost = LostMembers(self._leases, lambda: self.hooks.dead_groups())
+        self._lost = LostMembers(self._leases, lambda: self.hooks.absent_groups())
         self._process_group = InterruptibleGroup(
             config.process_group if config.enable else "gloo",
             timedelta(milliseconds=config.process_group_timeout_ms),
@@ -327,6 +325,11 @@ class ReplicaGroup(TorchFTManager):
         quorum_retries = 0
         if config.quorum_retries:
             quorum_retries = (config.quorum_retries + 1) * QUORUM_STRETCH - 1
+        # torchft's own heartbeats cannot be paused. They would keep a group that is set aside among
+        # those of which a quorum needs a majority. So `LeaseRenewal` alone sends them in that job.
+        heartbeat_interval = timedelta(milliseconds=HEARTBEAT_INTERVAL_MS)
+        if self._leases is not None and is_supervised():
+            heartbeat_interval = timedelta(days=365)
         return Manager(
             while_waiting=self._while_waiting,
             check_donor=self._check_donor,
@@ -340,7 +343,7 @@ class ReplicaGroup(TorchFTManager):
             timeout=timeout,
             quorum_timeout=timedelta(seconds=config.quorum_timeout_s * QUORUM_STRETCH),
             connect_timeout=timedelta(seconds=config.connect_timeout_s),
-            heartbeat_interval=timedelta(milliseconds=HEARTBEAT_INTERVAL_MS),
+            heartbeat_interval=heartbeat_interval,
             quorum_retries=quorum_retries,
             hostname=host,
             checkpoint_transport=self._transport,
@@ -385,7 +388,7 @@ class ReplicaGroup(TorchFTManager):
         return LeaseRenewal(leases, member, lighthouse, HEARTBEAT_INTERVAL_MS / 1000)
 
     def _lost_members(self, waited_s: float) -> list[str]:
-        """Return the names of the groups in the latest quorum that have died or left.
+        """Return the names of the groups in the latest quorum that have died or are absent.
 
         The process group calls this while it waits in a collective, and gives up if the result is
         not empty.
@@ -410,8 +413,6 @@ class ReplicaGroup(TorchFTManager):
         if latest is None or not latest.heal:
             return
         donor = latest.replica_ids[latest.recover_src_replica_rank]
-        # Use a new `LostMembers`, because `self._lost` limits how often it asks the ledger, and may
-        # have just done so.
         lost = LostMembers(self._leases, self.hooks.dead_groups)
         if lost.among(_replica_ids([donor]), self.replica_id, math.inf):
             raise HealFailed(f"{trainer_name(donor)} ended while this group fetched its state")

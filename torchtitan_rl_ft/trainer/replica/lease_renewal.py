@@ -18,7 +18,7 @@ HEARTBEAT_DEADLINE = timedelta(seconds=1)
 
 class LeaseRenewal:
     """Renews the lease after each heartbeat that the lighthouse acknowledges, so a group that
-    cannot reach the lighthouse counts as silent."""
+    cannot reach the lighthouse counts as silent. A group that is set aside sends none."""
 
     def __init__(
         self, leases: Leases, member: str, lighthouse: LighthouseClient, interval_s: float
@@ -41,6 +41,8 @@ class LeaseRenewal:
     def _run(self) -> None:
         pulse.keep_house()
         while not self._released.wait(self._interval_s):
+            if self._leases.is_set_aside(self._member):
+                continue
             try:
                 self._lighthouse.heartbeat(self._member, HEARTBEAT_DEADLINE)
                 self._leases.renew(self._member)

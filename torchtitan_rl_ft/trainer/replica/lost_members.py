@@ -16,11 +16,12 @@ LEDGER_INTERVAL_S = 0.5
 
 class LostMembers:
     """A lease tells at once of a group that has left, or has died on this host. The ledger also
-    knows the groups that have died on its own host or have stopped sending it heartbeats."""
+    knows the groups that have died on its own host or have stopped sending it heartbeats, and those
+    that are absent from an attempt."""
 
-    def __init__(self, leases: Leases | None, dead_groups: Callable[[], set[int]]) -> None:
-        """`dead_groups` asks the ledger for replica ids."""
-        self._leases, self._dead_groups = leases, dead_groups
+    def __init__(self, leases: Leases | None, ask_ledger: Callable[[], set[int]]) -> None:
+        """`ask_ledger` returns the replica ids of the groups that count as lost."""
+        self._leases, self._ask_ledger = leases, ask_ledger
         self._asked_s = float("-inf")
 
     def among(self, members: Mapping[str, int], own_id: int, waited_s: float) -> list[int]:
@@ -30,7 +31,7 @@ class LostMembers:
             return ended
         if min(waited_s, time.monotonic() - self._asked_s) < LEDGER_INTERVAL_S:
             return []
-        dead = self._dead_groups()
+        dead = self._ask_ledger()
         self._asked_s = time.monotonic()
         # A ledger that takes this group for dead was paused itself, and has heard from nobody.
         return [] if own_id in dead else [i for i in members.values() if i in dead]

@@ -113,7 +113,7 @@ class InterruptibleGroup(torchft.process_group.ProcessGroup):
 
     def _require_members(self, waited_s: float) -> None:
         if lost := self._lost(waited_s):
-            raise MemberEnded(f"{', '.join(lost)} ended before the process group was formed")
+            raise MemberEnded(f"{', '.join(lost)} dropped out before the groups connected")
 
 
 class _Connection:
@@ -193,7 +193,7 @@ class _Connection:
                     continue
                 waited_s = time.monotonic() - since_s
                 if (lost := self._lost(waited_s)) and self._oldest_unfinished() == oldest:
-                    raise MemberEnded(f"{', '.join(lost)} ended during a collective")
+                    raise MemberEnded(f"{', '.join(lost)} dropped out during a collective")
                 if waited_s > self._timeout_s:
                     raise TimeoutError(
                         f"a collective between replica groups did not complete within "

@@ -39,11 +39,18 @@ SLOW_HEAL_S = 1.0
 FREE_REFUSALS = 16
 
 
+def _ask_briefly(groups: Callable[[float], set[int]]) -> set[int]:
+    try:
+        return groups(DEAD_GROUPS_DEADLINE_S)
+    except (RoleUnreachable, RoleRefused, JobFailed):
+        return set()
+
+
 @dataclass(kw_only=True)
 class Recovery:
     """Restores, heals and retries on behalf of one replica group.
 
-    All ranks of the group make the same calls, except for `dead_groups`.
+    All ranks of the group make the same calls, except for `dead_groups` and `absent_groups`.
     """
 
     restore: Callable[[CheckpointRef | None], None]
@@ -239,10 +246,11 @@ class Recovery:
         This is no collective: each rank waits for the other groups in a process group of its own,
         and so must ask for itself.
         """
-        try:
-            return self.ledger.client.dead_groups(DEAD_GROUPS_DEADLINE_S)
-        except (RoleUnreachable, RoleRefused, JobFailed):
-            return set()
+        return _ask_briefly(self.ledger.client.dead_groups)
+
+    def absent_groups(self) -> set[int]:
+        """Like `dead_groups`, for all groups that a collective would wait for in vain."""
+        return _ask_briefly(self.ledger.client.absent_groups)
 
     def _count_refusal(self, step: int, members: list[str], cause: str) -> None:
         """Count a refusal, and raise TooManyRefusals once the retries are used up."""
