@@ -184,8 +184,9 @@ class RecoverySection:
 
     # Hang detection ---------------------------------------------------------------------
     allowed_stall_s: NonNegativeFloat = 0.0
-    """Seconds for which a rank, role or engine may do no work, even if the job has learned a
-    shorter limit (docs/reference/hangs.md). Fixed limits, such as phase_timeout_s, still apply."""
+    """Seconds for which a rank, role or engine may do no work before the job sets it aside or kills
+    it, even if the job has learned a shorter limit (docs/reference/hangs.md). Fixed limits, such as
+    phase_timeout_s, still apply."""
 
     enable_ft_package: bool = False
     """Turn on per-phase timeouts: phase_timeouts and calc_ft_timeouts. phase_timeout_s and
