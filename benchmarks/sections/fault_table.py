@@ -27,11 +27,11 @@ class Row(NamedTuple):
 def rows(in_turn: Result, lone: Result, hosts: Result) -> list[Row]:
     """Return the faults that were measured with the job's own recovery."""
     f, recovery = in_turn.figures, hosts.figures["recovery"]
-    step_s, lone_step_s = fmean(mixed.reference_s(f)), lone.figures["step_s"]
+    step_s, lone_step_s = usual_step_s(in_turn), lone.figures["step_s"]
 
     def costs_s(act: str, role: str = "") -> list[float]:
         return [
-            mixed.lost_s(f, window, mixed.FAULT_STEPS)
+            mixed.lost_s(window, window["recovery_steps"])
             for window in (*f["windows"], *f["preemptions"])
             if window["act"] == act and window["subject"].startswith(role)
         ]
@@ -56,9 +56,15 @@ def rows(in_turn: Result, lone: Result, hosts: Result) -> list[Row]:
             step_s,
         ),
         Row(
-            "A trainer or engine hangs",
-            "The job [finds and restarts it](docs/reference/hangs.md)",
-            costs_s("blocks"),
+            "A trainer hangs",
+            "The others [continue without it](docs/reference/hangs.md), and it is restarted",
+            costs_s("blocks", "trainer"),
+            step_s,
+        ),
+        Row(
+            "An engine hangs",
+            "Its responses move to other engines, and it is restarted",
+            costs_s("blocks", "engine"),
             step_s,
         ),
         Row(
@@ -84,22 +90,18 @@ def rows(in_turn: Result, lone: Result, hosts: Result) -> list[Row]:
 
 def in_readme(in_turn: Result, lone: Result, hosts: Result) -> list[str]:
     cells = [(row.fault, row.response, _lost(row)) for row in rows(in_turn, lone, hosts)]
-    f = in_turn.figures
-    steps_s = fmean(mixed.reference_s(f)), lone.figures["step_s"]
+    steps_s = usual_step_s(in_turn), lone.figures["step_s"]
     return [
         markdown_table(("fault", "what the job does", "time lost"), cells),
-        f"""Each time is what a single fault [added to the next two or three
-        steps](BENCHMARKS.md#time-lost-to-each-fault), and is uncertain by several seconds. Over ten
-        steps, a crash, a hang or lack of memory cost up to {worst_s(in_turn):.0f} s, which includes
-        any checkpoint or lasting slowdown. The model is SmolLM2-135M, with steps of
+        f"""Each time is the range of what single faults [added until the job had
+        recovered](BENCHMARKS.md#time-lost-to-each-fault). The model is SmolLM2-135M, with steps of
         {span(steps_s, ".0f")} s. For a lost host, the time is the stall of a job on a tiny
         model.""",
     ]
 
 
-def worst_s(in_turn: Result) -> float:
-    """Return the most time that a job lost from one fault until the next."""
-    return max(mixed.lost_s(in_turn.figures, window) for window in in_turn.figures["windows"])
+def usual_step_s(in_turn: Result) -> float:
+    return fmean(map(mixed.usual_s, in_turn.figures["windows"]))
 
 
 def time_lost(in_turn: Result, lone: Result, hosts: Result) -> list[str]:
@@ -107,19 +109,19 @@ def time_lost(in_turn: Result, lone: Result, hosts: Result) -> list[str]:
         (row.fault, _lost(row), len(row.costs_s), f"{row.step_s:.1f} s")
         for row in rows(in_turn, lone, hosts)
     ]
-    calm_s = mixed.reference_s(in_turn.figures)
     kills, rewind, lone_step_s = (lone.figures[key] for key in ("kills", "replay", "step_s"))
     recovery, restart = hosts.figures["recovery"], hosts.figures["restart"]
     return [
         """When a part of a job fails, only that part restarts. The table shows how much longer the
         job then takes. Its rows come from three jobs, which the paragraphs below describe.""",
         markdown_table(("fault", "time lost", "trials", "usual step"), cells),
-        f"""**Crashes, hangs, lack of memory and preemption** strike a sync job on SmolLM2-135M with
+        """**Crashes, hangs, lack of memory and preemption** strike a sync job on SmolLM2-135M with
         two replica groups, two engines and the default time limits. A crash is a SIGKILL, and lack
-        of memory is an injected `torch.OutOfMemoryError`. The time lost is what the fault adds to
-        the next steps, at most {mixed.FAULT_STEPS}. Steps without faults already vary from
-        {span(calm_s, ".1f")} s, so each time is uncertain by several seconds, and can even be
-        negative. The preempted job gets SIGTERM, saves, and is started again at once.""",
+        of memory is an injected `torch.OutOfMemoryError`. A process that hangs sleeps forever in
+        the middle of its work. The time lost is what the fault adds to the steps until the job is
+        at full strength, against the median of the steps around them. Those vary too, so each time
+        is uncertain by a few seconds, and can even be negative. The preempted job gets SIGTERM,
+        saves, and is started again at once.""",
         f"""**The only trainer** is killed in different phases of a step, in a job with one replica
         group. It restored a [memory snapshot](docs/reference/memory-snapshots.md) after
         {sum(kill["restored"] is not None for kill in kills)} of {len(kills)} kills. The time lost

@@ -6,9 +6,8 @@ from benchmarks.common.learning.record import stored_runs
 from benchmarks.common.live import mixed
 from benchmarks.episodes.probes import CALL_S, TURNS
 from benchmarks.episodes.tables import tables
-from benchmarks.sections.fault_table import worst_s
 from benchmarks.sections.result import Result
-from benchmarks.sections.text import count, markdown_table, mean_of, span, with_error
+from benchmarks.sections.text import count, markdown_table, span, with_error
 from benchmarks.silent_faults import figures as silent
 from benchmarks.silent_faults.cases import named
 
@@ -21,13 +20,19 @@ def headline(r: Result) -> str:
 
 
 def throughput(r: Result) -> list[str]:
-    calm = " and ".join(mean_of(job, ".1f") for job in r.figures["calm_s"])
+    windows, rounds = r.figures["windows"], mixed.rounds(r.figures)
+    first_s, last_s = (mixed.usual_s(window) for window in (windows[0], windows[-1]))
     return [
-        f"""{headline(r)} This is the job with two replica groups above, without its preemption. The
-        figure counts every step, so the job's checkpoints, one every ten minutes, and any lasting
-        slowdown count as losses too. The worst ten steps lost {worst_s(r):.0f} s.""",
-        f"""The reference is the mean step before the first fault and in a fresh job afterwards:
-        {calm} s. A change in the machine's speed in between shifts the result.""",
+        f"""{headline(r)} This is the job with two replica groups above, without its preemption. A
+        trial is a round of {len(mixed.FAULTS)} faults: a trainer and an engine each crash and hang,
+        and each group runs out of memory. The {count(len(rounds), "round")} kept
+        {span(map(mixed.kept_percent, rounds), ".1f")} %. Every step counts, so the job's
+        checkpoints, one every ten minutes, count as losses too. The worst ten steps lost
+        {max(map(mixed.lost_s, windows)):.0f} s.""",
+        f"""The machine's speed drifts, so each fault is compared with the median of the steps at
+        full strength just before and after it. A slowdown that never ends would thus escape the
+        figure. That median was {first_s:.1f} s at the first fault, and {last_s:.1f} s at the
+        last.""",
     ]
 
 
@@ -40,7 +45,7 @@ def hangs(r: Result) -> list[str]:
         c["cost_s"] for name, c in hung.items() if not name.startswith(("trainer", "engine"))
     ]
     return [
-        f"""Most of what a hang costs is the time until the job gives up on the process. Here the
+        f"""Here the
         trainers and engines of the tiny model block, spin or freeze, and the job's other roles
         freeze. With the default time limits, the job finds {len(found_s)} of {len(hung)} kinds of
         hang, after {span(found_s, ".0f")} s. Longer steps raise [the

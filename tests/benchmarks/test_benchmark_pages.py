@@ -18,7 +18,7 @@ from benchmarks.sections.text import markdown_table
 from torchtitan_rl_ft.base.events.log import Event, Kind
 
 ELSEWHERE = {
-    "command": "python -m benchmarks.ettr_live --only mixed --steps 10",
+    "command": "python -m benchmarks.ettr_live --only mixed --rounds 1",
     "commit": "abc1234",
     "date": "2030-01-02",
     "hardware": "8 Other cores",
@@ -31,9 +31,10 @@ def results(tmp_path):
 
 
 def rerun_mixed(results, monkeypatch, problems=()):
-    """Store a result in which one killed trainer costs 25 s, as if from another machine."""
+    """Store a result in which each killed trainer costs 25 s, as if from another machine."""
     kill = {"subject": "trainer-0", "act": "is killed", "steps_s": [35] + [10] * 9}
-    found = {"calm_s": [[10, 10]] * 2, "windows": [kill], "preemptions": [], "problems": problems}
+    kill |= {"calm_s": [10], "recovery_steps": 2}
+    found = {"windows": [kill] * len(mixed.FAULTS), "preemptions": [], "problems": problems}
     with monkeypatch.context() as patched:
         patched.setattr(provenance, "of_this_run", lambda: ELSEWHERE)
         finish("ettr_mixed", found, mixed.aims(found, timed=True), out=results / "ettr_mixed.json")
@@ -50,7 +51,7 @@ def test_the_pages_are_up_to_date():
 
 def test_the_readme_has_every_fault_and_three_figures():
     faults, headlines = pages.README_BLOCK.findall(pages.readme())
-    assert faults.count(" s |\n") == 7 and headlines.count("* [") == 3
+    assert faults.count(" s |\n") == 8 and headlines.count("* [") == 3
 
 
 def test_the_pages_have_no_aims():
@@ -61,7 +62,7 @@ def test_the_pages_have_no_aims():
 def test_both_pages_follow_a_new_result(results, monkeypatch):
     rerun_mixed(results, monkeypatch)
     page, readme = words(pages.page(results)), words(pages.readme(results))
-    assert "| A trainer crashes | 25 s | 1 | 10.0 s |" in page
+    assert "| A trainer crashes | 25 s | 6 | 10.0 s |" in page
     assert "finish the step | 25 s |" in readme
     for text in (page, readme):
         assert "keeps 80.0 % of its throughput" in text and "| not measured |" in text

@@ -12,9 +12,14 @@ COST = "hangs/max_cost_above_a_step_s"
 
 
 def figures(*windows_s):
-    fault = {"subject": "trainer-0", "act": "blocks", "noticed_s": None}
-    windows = [fault | {"steps_s": steps_s} for steps_s in windows_s]
-    return {"calm_s": [[9.0, 9.0], [11.0, 11.0]], "windows": windows, "problems": []}
+    """A round for each of `windows_s`, in which every fault has those steps."""
+    windows = [window(*fault, steps_s) for steps_s in windows_s for fault in mixed.FAULTS]
+    return {"windows": windows, "problems": []}
+
+
+def window(subject, act, steps_s, calm_s=(9, 10, 25)):
+    times = {"steps_s": steps_s, "calm_s": calm_s, "recovery_steps": 3}
+    return {"subject": subject, "act": act, **times}
 
 
 def test_the_job_changes_no_limit_and_no_budget():
@@ -32,17 +37,28 @@ def test_ten_steps_bear_the_whole_loss(steps_s):
     assert kept.value == pytest.approx(80) and not kept.met
 
 
+def test_neither_unequal_faults_nor_a_drift_in_speed_widen_the_interval():
+    windows = [
+        window(*fault, [step_s * (1 + cost)] + [step_s] * 9, [step_s])
+        for step_s in (5, 6, 7)
+        for cost, fault in enumerate(mixed.FAULTS)
+    ]
+    aims = mixed.aims({"windows": [*windows, windows[-1]], "problems": []}, timed=True)
+    assert aims["throughput_kept_percent"].value == pytest.approx(80)
+    assert aims["error_points"].value == pytest.approx(0)
+
+
 def test_the_page_shows_the_throughput_and_the_worst_fault():
     text = " ".join(faults.throughput(Result(figures([45] + [10] * 9, [11.5] * 10))))
-    assert "keeps 80.0 ±" in text and "lost 35 s" in text
+    assert "keeps 80.5 ±" in text and "74.1 to 87.0 %" in text and "lost 35 s" in text
 
 
 def test_each_row_of_the_table_has_the_cost_of_its_own_fault():
     found = figures()
     for i, (subject, act) in enumerate(mixed.FAULTS, 1):
         steps_s = [10, 10, 10 + i, 25]  # the last one has a checkpoint
-        found["windows"].append({"subject": subject, "act": act, "steps_s": steps_s})
-    found["preemptions"] = [{"subject": "job", "act": mixed.PREEMPTED, "steps_s": [60, 10]}]
+        found["windows"].append(window(subject, act, steps_s))
+    found["preemptions"] = [window("job", mixed.PREEMPTED, [60, 10])]
     lone = {"step_s": 20, "kills": [{"steps": 0.5}, {"steps": 1}]}
     hosts = {"recovery": {"step_s": 2, "losses": [{"stall_s": 7}]}}
     rows = fault_table.rows(Result(found), Result(lone), Result(hosts))
@@ -50,7 +66,8 @@ def test_each_row_of_the_table_has_the_cost_of_its_own_fault():
         "A trainer crashes": ([1], 10),
         "The only trainer crashes": ([10, 20], 20),
         "An engine crashes": ([4], 10),
-        "A trainer or engine hangs": ([2, 5], 10),
+        "A trainer hangs": ([5], 10),
+        "An engine hangs": ([2], 10),
         "A trainer runs out of memory": ([3, 6], 10),
         "The job is preempted": ([50], 10),
         "A worker host is lost": ([7], 2),
