@@ -69,6 +69,7 @@ def test_a_hung_group_is_killed_and_its_healthy_or_slow_peer_lives(job):
         "fault_tolerance.process_group_timeout_ms": 4000,
         "fault_tolerance.quorum_timeout_s": 5,
         "training.local_batch_size": 1,
+        "recovery.allowed_stall_s": 15,  # it is not set aside before that
     }
     start(job, keys)
     train(job, 2)
@@ -88,6 +89,26 @@ def test_a_hung_group_is_killed_and_its_healthy_or_slow_peer_lives(job):
     assert [e.data["subject"] for e in job.events(Kind.EXIT)] == ["trainer-1"]
     assert not job.events(Kind.RESTORE)
     assert all(e.data["restarted"] for e in job.events(Kind.HEAL))
+
+
+@pytest.mark.ci
+def test_a_group_that_stalls_is_left_out_and_returns_without_a_restart(job):
+    start(job, {})
+    train(job, 2, steps=4)
+    sleep_in(job, "1.0", "forward_backward", 12)
+    train(job, 1)
+    job.wait_event(Kind.HEAL, restarted=False)
+    train(job, 2)
+    assert not job.events(Kind.EXIT) and not job.events(Kind.FAULT), job.story()
+    assert "trainer-1 dropped out during a collective" in job.events(Kind.REFUSE)[0].cause
+    assert "trainer-1 is set aside: trainer-1 rank 0 has done no work" in job.out() + job.err()
+
+    refusals, at = job.events(Kind.REFUSE), job.step()
+    sleep_in(job, "1.0", "forward_backward", 6)  # the job has learned that this may be healthy
+    outlast(job, "forward_backward", 5)
+    train(job, 2)
+    assert job.events(Kind.REFUSE) == refusals
+    assert {m["participants"] for m in job.metrics()[at:]} == {2}
 
 
 def test_a_slow_publish_or_save_costs_none_of_three_groups_a_step(job):

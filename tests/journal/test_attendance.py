@@ -73,6 +73,7 @@ def test_nobody_waits_for_a_group_that_is_set_aside_but_it_is_not_dead(run):
     run.aside.add(2)
     assert run.ledger.absent_groups(0) == [2] and run.ledger.absent_groups(2) == []
     assert run.ledger.dead_groups() == []
+    run.pass_time(3)
     assert run.next(0) is None and isinstance(run.next(1), NextBatch)
     assert run.quorum("second", 0, 1) == [True, True]
 
@@ -86,6 +87,14 @@ def test_a_group_that_wakes_learns_that_the_others_have_left_its_attempt(run):
     assert run.ledger.absent_groups(2) == [0, 1] and run.ledger.absent_groups(0) == []
     run.next(2)
     assert run.ledger.absent_groups(2) == [] == run.ledger.absent_groups(0)
+
+
+def test_all_ranks_give_up_a_group_that_wakes_between_their_questions(run):
+    run.begin(0, 1, 2)
+    run.aside.add(2)
+    assert run.ledger.absent_groups(0) == [2]
+    run.aside.clear()
+    assert run.ledger.absent_groups(0) == run.ledger.absent_groups(1) == [2]
 
 
 def test_nobody_is_absent_from_a_retry_under_the_same_key(run):

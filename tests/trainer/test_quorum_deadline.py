@@ -4,6 +4,7 @@ from torchtitan_rl_ft.base.rpc.client import RoleUnreachable
 from torchtitan_rl_ft.trainer.replica.peers import Peers, QuorumDeadline
 
 PEER = {"uuid": "b", "replica_id": 1, "alive": True, "step": 7, "phase": "forward_backward"}
+PEER |= {"set_aside": False}
 
 
 def unreachable(now_s):
@@ -31,6 +32,16 @@ def test_when_a_group_stops_waiting_for_a_quorum(peer_at, end_s):
         while (now_s := now_s + 1) < 2000:
             deadline.check()
     assert now_s == end_s
+
+
+def test_a_slow_group_is_not_waited_for_once_it_is_set_aside():
+    peer, members = dict(PEER), {"b": 1}
+    peers = Peers(0, lambda: [peer], on_progress=lambda: pytest.fail("it has waited"))
+    peers.find_slow(members, timeout_s=0, since_s=0)
+    peer["set_aside"] = True
+    assert peers.any_slow(members)
+    with peers.around_sum(members, timeout_s=60):
+        pass
 
 
 def test_a_quick_retry_does_not_clear_a_slow_group_but_a_quick_step_does():

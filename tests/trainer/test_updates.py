@@ -171,7 +171,8 @@ def test_a_later_update_reruns_the_shares_that_have_old_logprobs():
 def test_a_group_that_is_slow_only_in_a_later_update_is_waited_for(monkeypatch):
     monkeypatch.setattr(peers, "POLL_S", 0)
     phases = ["forward_backward", "reduce", "forward_backward", "reduce"]
-    others = peers.Peers(0, lambda: [{"alive": True, "replica_id": 1, "phase": phases.pop(0)}])
+    peer = {"alive": True, "set_aside": False, "replica_id": 1}
+    others = peers.Peers(0, lambda: [peer | {"phase": phases.pop(0)}])
     # The second sum times out. In the retry, the first one needs no wait.
     for timeout_s, last in ((0, True), (60, False), (60, True)):
         with others.around_sum({"b": 1}, timeout_s, last):

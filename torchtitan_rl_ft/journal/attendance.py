@@ -64,9 +64,15 @@ class Attendance:
             until_s = 2 * self._clock() - attempt.began_s + attempt.grace_s
             attempt.until_s = min(attempt.until_s, until_s)
 
-    def have_left(self, replica_id: int) -> set[int]:
-        """The groups that have left the attempt in which this group still is."""
-        return self._joined[replica_id].left if replica_id in self._joined else set()
+    def absent_for(self, replica_id: int) -> set[int]:
+        """The other groups that are set aside, or have left the attempt in which this group is.
+
+        A rank that gets this answer aborts its collective, and so must all other ranks. A group
+        that was named therefore stays absent from this attempt, even if it works again.
+        """
+        attempt = self._joined.get(replica_id) or _Attempt(self._clock())
+        attempt.left |= self._members.groups_set_aside() - {replica_id}
+        return attempt.left - {replica_id}
 
     def allow(self, grace_s: float) -> None:
         """The members that are in an attempt may return this much further apart."""

@@ -926,18 +926,16 @@ class Ledger:
         return action
 
     def dead_groups(self) -> list[int]:
-        """Return the replica ids of the known groups that have no live process.
-
-        Ranks poll this while they wait in a collective, so it must stay cheap, and does not read
-        the journal.
-        """
+        """Return the replica ids of the known groups that have no live process."""
         return self._members.dead_groups()
 
     def absent_groups(self, asker: int) -> list[int]:
         """Return the replica ids of the groups for which a collective of the group `asker` would
-        wait in vain: they are dead, are set aside, or have left its attempt."""
-        living = self._members.groups_set_aside() | self._attendance.have_left(asker)
-        return sorted({*self.dead_groups(), *(living - {asker})})
+        wait in vain: they are dead, are set aside, or have left its attempt.
+
+        Ranks poll this while they wait, so it must stay cheap, and does not read the journal.
+        """
+        return sorted({*self.dead_groups(), *self._attendance.absent_for(asker)})
 
     def status(self) -> dict[str, Any]:
         """Return the state of the history, the members and the run as JSON, for the status

@@ -146,6 +146,7 @@ class Members:
                 "token": e.state.history_id if e.state else None,
                 "phase": e.phase,
                 "alive": self.alive(uuid),
+                "set_aside": self._set_aside(e.member.replica_id),
             }
             for uuid, e in self._entries.items()
         ]

@@ -140,7 +140,7 @@ class HangDetector:
 
     def _groups_to_set_aside(self) -> dict[str, Part]:
         """Return the groups that are late in their pass, from the moment when another group waits
-        for their gradients, and as long as enough others can train.
+        for them, and as long as enough others can train.
 
         Only a pass counts, because no group can take over a publish or a save from a living one.
         """
@@ -150,7 +150,7 @@ class HangDetector:
         able = [g for g in groups if g not in late and all(r.settled for r in g.records)]
         if len(able) < sections.fault_tolerance.min_replica_size:
             return {}
-        awaited = any(record.phase == "reduce" for group in able for record in group.records)
+        awaited = any(r.phase in ("reduce", "quorum") for group in able for r in group.records)
         return {
             record.name: group
             for group in late

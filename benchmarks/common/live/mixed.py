@@ -154,6 +154,6 @@ def aims(figures: dict[str, Any], *, timed: bool) -> dict[str, Aim]:
     found = {"problems": Aim(len(figures["problems"]), 0)}
     if timed and (trials := [kept_percent(windows) for windows in rounds(figures)]):
         kept = found["throughput_kept_percent"] = Aim.mean(trials, KEPT_PERCENT, at_most=False)
-        if kept.interval:
+        if len(trials) > 1:
             found["error_points"] = Aim(kept.error, ERROR_POINTS)
     return found

@@ -1,5 +1,5 @@
-"""Counts the pieces of a model that this process moves, so that a time limit can tell slow work
-from stuck work."""
+"""Counts the pieces of a model that this process moves or computes, so that a time limit can tell
+slow work from stuck work."""
 
 from __future__ import annotations
 

@@ -157,7 +157,8 @@ class FaultToleranceSection:
     """Number of ranks (processes) in each replica group."""
 
     heartbeat_timeout_ms: Annotated[PositiveInt, MUTABLE] = 5000
-    """Milliseconds without a heartbeat after which the lighthouse considers a group dead."""
+    """Milliseconds without a heartbeat after which the lighthouse considers a group dead. A rank
+    that holds the GIL, or is blocked by its storage, sends none."""
 
     join_timeout_ms: Annotated[PositiveInt, MUTABLE] = 1000
     """Milliseconds that the lighthouse waits for late groups once it could form a quorum."""

@@ -275,6 +275,8 @@ def _ledger(
     plan = JobPlan.of(sections)
     crosses_nodes = plan.on_cluster and plan.publishes_to_memory
     leases = Leases(folder)
+    if not is_supervised():  # no hang detector will undo what that of an earlier job has decided
+        leases.set_aside([])
     return Ledger(
         journal,
         events=events,

@@ -83,9 +83,9 @@ def receive_notice(live: RunFolder, notice: Notice) -> None:
     leases = Leases(live)
     for member in set(notice.ended_leases) - set(leases.members()):
         leases.store_remote(member, ended=True)
-    leases.set_aside(notice.set_aside)
     if notice.fatal is not None:
         fatal.declare(live, notice.fatal.exit_code, notice.fatal.cause)
+    leases.set_aside(notice.set_aside)
 
 
 def report(live: RunFolder, events_offset: int) -> Report:

@@ -71,7 +71,8 @@ class Peers:
         return not self._slow.isdisjoint(members)
 
     def _computing(self, members: Mapping[str, int]) -> set[str]:
-        ids = {m["replica_id"] for m in self.living() if m["phase"] in _COMPUTING}
+        at_work = (m for m in self.living() if m["phase"] in _COMPUTING and not m["set_aside"])
+        ids = {m["replica_id"] for m in at_work}
         return {member for member, replica_id in members.items() if replica_id in ids}
 
 

@@ -32,11 +32,11 @@ RENDEZVOUS_MARGIN_S = 1.0  # gloo retries a peer that it cannot reach for severa
 WAIT_OVERHEAD = 0.05  # a wait ends late by at most this share of its collective's duration
 
 Lost = Callable[[float], list[str]]
-"""Names the members of the quorum that are gone, given the seconds spent waiting for them."""
+"""Names the members of the quorum that are lost, given the seconds spent waiting for them."""
 
 
 class MemberEnded(RuntimeError):
-    """A member of the quorum has died or left."""
+    """A member of the quorum has died, has left or is set aside."""
 
 
 class InterruptibleGroup(torchft.process_group.ProcessGroup):
