@@ -93,7 +93,7 @@ def test_a_hung_group_is_killed_and_its_healthy_or_slow_peer_lives(job):
 
 @pytest.mark.ci
 def test_a_group_that_stalls_is_left_out_and_returns_without_a_restart(job):
-    start(job, {})
+    start(job, {"fault_tolerance.process_group_timeout_ms": 15_000})
     train(job, 2, steps=4)
     sleep_in(job, "1.0", "forward_backward", 12)
     train(job, 1)
