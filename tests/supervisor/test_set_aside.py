@@ -68,8 +68,8 @@ async def test_a_group_is_set_aside_early_and_killed_no_sooner_than_before(tmp_p
     assert await groups.spend(1, "waits", PASS) == [1]
     assert await groups.spend(11, "works", PASS) == [1] and not groups.killed
     assert await groups.spend(1, "works", PASS) == [] and groups.killed == [2]
-    (warning,) = (e for e in groups.events.events if e["kind"] == Kind.WARN)
-    assert warning["cause"].startswith("trainer-1 is set aside: trainer-1 rank 0 has done no work")
+    (note,) = (e for e in groups.events.events if e["kind"] == Kind.NOTE)
+    assert note["cause"].startswith("trainer-1 is set aside: trainer-1 rank 0 has done no work")
 
 
 async def test_a_group_that_works_again_returns_and_the_same_stall_is_then_waited_for(tmp_path):
@@ -93,7 +93,7 @@ async def test_a_group_that_works_again_returns_and_the_same_stall_is_then_waite
 async def test_no_group_is_set_aside_if(tmp_path, manners, keys):
     groups = await Groups(tmp_path, *keys).train()
     assert await groups.spend(10, *manners) == []
-    assert not [e for e in groups.events.events if e["kind"] == Kind.WARN]
+    assert not [e for e in groups.events.events if e["kind"] == Kind.NOTE]
 
 
 def test_the_lighthouse_and_the_nodes_follow_the_head(tmp_path):

@@ -135,7 +135,8 @@ class HangDetector:
         for name in aside.keys() - self._aside:
             record, stall_s = aside[name].suspects()[0], aside[name].stall_s
             cause = f"{name} is set aside: {record.who} has done no work for {stall_s:.1f} s"
-            ev.emit(self._events, ev.Warn, cause=f"{cause} at {record.where}", step=record.step)
+            cause += f" at {record.where}"
+            ev.emit(self._events, ev.Note, phase="set_aside", cause=cause, subject=name)
         self._aside = set(aside)
 
     def _groups_to_set_aside(self) -> dict[str, Part]:

@@ -220,7 +220,7 @@ class Warn(TypedEvent, frozen=True):
 
 
 class Note(TypedEvent, frozen=True):
-    """A line for the console, such as a link."""
+    """A line for the console, such as a link. Phase, about a part: set_aside, back."""
 
 
 class Chaos(TypedEvent, frozen=True):
