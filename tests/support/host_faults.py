@@ -24,7 +24,7 @@ IN_SERVICE = ("stale", "installing", "serving")
 ENDLESS = (
     *("--training.steps", "100000"),
     *("--checkpoint.interval", "5"),
-    *("--rl.reward", "paced_reward:reward"),
+    *("--rl.reward", "paced_reward:reward", "--rl.reward_concurrency", "256"),
     *("--recovery.role_max_restarts", "30"),
 )
 
