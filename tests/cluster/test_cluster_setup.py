@@ -56,7 +56,7 @@ def test_no_cluster_a_wrong_token_private_storage_too_few_devices_and_blocked_po
         error, _ = refusal(head, f"--cluster.address={head.address}:1", code=1)
         assert "no Ray cluster answers" in error
         assert not outsider.processes("raylet")
-        for env in ({"RAY_AUTH_TOKEN": "wrong"}, {}, {"RAY_AUTH_MODE": None}):
+        for env in ({"RAY_AUTH_TOKEN": "wrong"}, {}, {"RAY_AUTH_MODE": "disabled"}):
             error, _ = refusal(head, RAY_AUTH_TOKEN_PATH=None, **env)
             assert "the Ray token of host head is missing or wrong" in error
         assert not (tmp_path / "run").exists()
@@ -136,6 +136,12 @@ def test_a_cluster_without_a_token_is_refused_unless_allowed(tmp_path):
         code, found = doctor(hosts.head, "--cluster.allow_unauthenticated")
         assert code == ExitCode.DONE, found
         assert found["placement"]["text"].startswith("losing node node1 would leave 0 of 2")
+
+
+def test_a_cluster_that_has_a_token_by_default_is_accepted(tmp_path):
+    with RayHosts(tmp_path, workers=1, gpus=4, env={"RAY_AUTH_MODE": None}) as hosts:
+        code, found = doctor(hosts.head)
+        assert code == ExitCode.DONE and found["Ray token"]["ok"], found
 
 
 def test_a_run_resumes_on_half_of_its_cluster_and_grows_when_a_node_joins(tmp_path):

@@ -102,7 +102,8 @@ def test_a_host_without_the_tokens_can_neither_join_nor_write(job):
     stranger = job.hosts.add_worker(ray=False)
     nodes = f"from ray._raylet import GcsClient; GcsClient('{GCS_ADDRESS}').get_all_node_info()"
     stranger.run(sys.executable, "-c", nodes)
-    refused = stranger.run(sys.executable, "-c", nodes, env={"RAY_AUTH_MODE": None}, check=False)
+    no_token = {"RAY_AUTH_MODE": "disabled"}
+    refused = stranger.run(sys.executable, "-c", nodes, env=no_token, check=False)
     assert refused.returncode != 0 and "token" in refused.stderr.lower()
     job.hosts.kill(stranger)
     fault.check_recovery(set())

@@ -28,6 +28,7 @@ from torchtitan_rl_ft.job.preflight.layout import ClusterLayout
 from torchtitan_rl_ft.job.preflight.node_facts import SurveyedNode
 from torchtitan_rl_ft.job.preflight.rules.job import CheckedJob, Machine
 from torchtitan_rl_ft.models.tiny import make_tiny_model
+from torchtitan_rl_ft.supervisor.launchers import ray_cluster
 from torchtitan_rl_ft.supervisor.launchers.base import Needs
 from torchtitan_rl_ft.supervisor.launchers.node_health import Node
 from torchtitan_rl_ft.supervisor.launchers.node_record import Entry, NodeRecord
@@ -36,7 +37,7 @@ from torchtitan_rl_ft.supervisor.launchers.node_record import Entry, NodeRecord
 @pytest.fixture(autouse=True)
 def quick(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setenv("RAY_AUTH_MODE", "token")
+    monkeypatch.setattr(ray_cluster, "authenticates", lambda: True)
     monkeypatch.setenv(node_facts.MEMORY_MONITOR_ENV, "0")
     monkeypatch.setattr(survey, "POLL_S", 0.01)
     monkeypatch.setattr(node_facts, "installed_versions", lambda: {"torch": "2"})
@@ -202,7 +203,7 @@ async def test_a_node_that_dies_while_it_is_asked_is_no_error():
 
 
 async def test_a_cluster_without_a_token_needs_the_key(monkeypatch):
-    monkeypatch.delenv("RAY_AUTH_MODE")
+    monkeypatch.setattr(ray_cluster, "authenticates", lambda: False)
     async with Cluster({"head": 4}) as ray:
         with pytest.raises(ConfigError, match="on node head, Ray runs without token"):
             (await ray.survey(job())).require()

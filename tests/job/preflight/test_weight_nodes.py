@@ -116,7 +116,6 @@ def test_a_node_holds_what_its_roles_read_or_write():
 
 
 async def test_check_refuses_before_the_model_is_there_what_run_refuses_after(monkeypatch):
-    monkeypatch.setenv("RAY_AUTH_MODE", "token")
     monkeypatch.setattr(node_facts, "installed_versions", dict)
     monkeypatch.setattr(node_check, "free_bytes", lambda _: 1000)
     keys = "--cluster.launcher=ray", "--job.dump_folder=run", "--weights.memory_folder=."

@@ -74,6 +74,7 @@ trainer.sealed_batches:SealedBatchLoader __iter__ state_dict load_state_dict
 # SGLang cannot be imported beside a trainer, and attributes of instances are in no class.
 # {a,b} is a place in the next release of SGLang, and that in the locked one, if it has any.
 USED = table("""
+ray/_private/authentication/authentication_utils.py is_token_auth_enabled
 ray/_private/worker.py _private print_to_stdstream
 setproctitle/__init__.py setproctitle
 sgl_kernel/__init__.py _load_architecture_specific_ops _preload_cuda_library

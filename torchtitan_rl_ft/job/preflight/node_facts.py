@@ -58,6 +58,8 @@ class SurveyedNode:
     @classmethod
     def here(cls, node: Node) -> SurveyedNode:
         """Call it in a Ray worker, which has the environment of its node."""
+        from torchtitan_rl_ft.supervisor.launchers import ray_cluster
+
         boot_id = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
         return cls(
             node,
@@ -65,7 +67,7 @@ class SurveyedNode:
             installed_versions(),
             psutil.virtual_memory().total,
             f"{boot_id} {os.readlink('/proc/self/ns/pid')}",
-            os.environ.get("RAY_AUTH_MODE", "").lower() == "token",
+            ray_cluster.authenticates(),
             os.environ.get(MEMORY_MONITOR_ENV) != "0",
             rdma_ports(),
             memory_in_use(),

@@ -15,6 +15,7 @@ from typing import Any
 os.environ.setdefault("RAY_DISABLE_FAILURE_SIGNAL_HANDLER", "1")
 
 import ray  # noqa: E402
+from ray._private.authentication.authentication_utils import is_token_auth_enabled  # noqa: E402
 from ray._private.state import state  # noqa: E402
 from ray.exceptions import RayActorError, RayError, RayTaskError  # noqa: E402
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy  # noqa: E402
@@ -48,6 +49,11 @@ def connect(address: str) -> None:
 def _log(data: dict[str, Any], ignore_prefix: bool) -> None:
     """Ray would print its reports of dead nodes and actors among the job's progress."""
     logger.warning("Ray: %s", "\n".join(data["lines"]))
+
+
+def authenticates() -> bool:
+    """Whether Ray requires a token in this process. Without RAY_AUTH_MODE, its version decides."""
+    return is_token_auth_enabled()
 
 
 def nodes() -> list[Node]:
