@@ -150,3 +150,60 @@ def test_a_series_of_release_0_5_continues(tmp_path, monkeypatch, keys, stored):
     series_of(resolve(["--job.dump_folder=.", *keys.split()]), PROMPTS)
     (digest,) = json.loads((tmp_path / "eval_series.json").read_text())["digests"]
     assert digest.startswith(stored)
+
+
+def judged_by(model, *keys):
+    groups = [{"name": "policy"}, {"name": "judge", "role": "frozen", "model": model}]
+    keys = (*keys, f"--rollout.groups={json.dumps(groups)}") if model else keys
+    return resolve(["--job.dump_folder=.", *keys])
+
+
+@pytest.mark.parametrize(
+    ("key", "expected"),
+    [
+        ("--rl.reward=task.py:score", [0, 1, 0]),
+        ("--environment.factory=verifiers:debate", [0, 1, 0]),
+        ("--rl.reward=math", [0, 0, 0]),
+    ],
+)
+def test_another_frozen_model_starts_a_series_if_any_code_can_ask_it(
+    tmp_path, monkeypatch, key, expected
+):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "task.py").write_text("from an_installed_library import score\n")
+    models = ("models/a", "models/b", "moved/a")
+    assert [series_of(judged_by(model, key), PROMPTS) for model in models] == expected
+
+
+@pytest.mark.parametrize(
+    ("source", "model", "stored"),
+    [
+        ("score = len", "a", "89880a04d01f75ab823af354e952370064f8a99cafed819564ff69a33a881fed"),
+        (
+            "from torchtitan_rl_ft import Judge",
+            "a",
+            "0d6022fead35f4607834dbc19ac014b1eaa591f4418eb7490815730f0cee02cc",
+        ),
+        (
+            "import torchtitan_rl_ft.rewards.judge",
+            "a",
+            "3e1a4fa666c8ba9f9c1753b5cf2cddd1229656793dbb08ef7bb7151ecc6a12a1",
+        ),
+        (
+            "import torchtitan_rl_ft.rewards.judge",
+            None,
+            "6cbaf793aabf2f1d91b47247846e80f965ccaf368a3ddf679d455abe707ff86d",
+        ),
+    ],
+)
+def test_a_series_of_release_0_5_continues_only_with_its_judge(
+    tmp_path, monkeypatch, source, model, stored
+):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "task.py").write_text(f"{source}\n")
+    (tmp_path / "eval_series.json").write_text(json.dumps({"digests": [stored]}))
+    key = "--rl.reward=task.py:score"
+    judged_by(model, key).write()
+    leave_note(judged_by(model, key))
+    found = [series_of(judged_by(each, key), PROMPTS) for each in ("b", model, "b", model)]
+    assert found == [1, 0, 1, 0]

@@ -30,7 +30,10 @@ def leave_note(job: Resolved) -> None:
     if series.NOTE in listed or is_damaged or not (exists or run.latest_evaluation.exists()):
         return
     rl = as_stored(run.resolved_config)["values"]["rl"]
-    note: dict[str, Any] = {"rewards": reward_specs(rl["reward"])}
+    note: dict[str, Any] = {
+        "rewards": reward_specs(rl["reward"]),
+        "frozen_models": series.frozen_models(job),
+    }
     if not exists:  # 0.1.0 kept no list, and its evaluations belong to series 0
         note["unlisted"] = {
             "settings": _digest(series.settings_of(job, {})),
@@ -50,8 +53,15 @@ def continued_series(
     names = {translated(spec): spec for spec in note["rewards"]}
     specs = [names.get(spec, spec) for spec in series.plugins_of(job)]
     rows = series.rows_of(prompts)
-    up_to_0_3 = _digest([rows, series.scoring_of(job, specs, later_keys())])
-    found = (series.digest_of(job, prompts, specs, later_keys()), up_to_0_3)
+    # Up to 0.5.0, a digest held the frozen models only if the reward imported the judge's module.
+    # One without them stands for those of the last job before the upgrade.
+    forms: list[series.Models | None] = [series.frozen_models(job)]
+    if series.judges_of(job) in (None, note.get("frozen_models")):
+        forms.append(None)
+    found: list[str] = []
+    for judges in forms:
+        up_to_0_3 = _digest([rows, series.scoring_of(job, specs, later_keys(), judges)])
+        found += [series.digest_of(job, prompts, specs, later_keys(), judges), up_to_0_3]
     return next((digests.index(digest) for digest in found if digest in digests), None)
 
 
@@ -60,10 +70,10 @@ def _is_unchanged(note: dict[str, Any], job: Resolved, prompts: Sequence[Prompt]
     is_users = not all(loading.is_built_in(PluginSpec.parse(spec)) for spec in rewards)
     if is_users and old["code"] not in (None, loading.fingerprint([*rewards, old["filter"]])):
         return False
-    scoring = series.scoring_of(job, list(map(translated, rewards)), {})
+    scoring = series.scoring_of(job, list(map(translated, rewards)), {}, None)
     if old["settings"] != _digest(series.settings_of(job, {})):
         return False
-    if scoring != series.scoring_of(job, series.plugins_of(job), {}):
+    if scoring != series.scoring_of(job, series.plugins_of(job), {}, None):
         return False
     answers = series.read_object(job.run_folder.latest_evaluation).get("answers", ())
     stored = [(each["prompt"], each["answer"]) for each in answers]

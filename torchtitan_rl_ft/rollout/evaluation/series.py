@@ -1,7 +1,7 @@
 """Numbers the series of a run's evaluations. Only evaluations of one series are comparable.
 
-`eval_series.json` lists a digest of the reward, the environment and the prompts of each series. An
-evaluation without a number belongs to series 0.
+`eval_series.json` lists a digest of the reward, its judges, the environment and the prompts of each
+series. An evaluation without a number belongs to series 0.
 """
 
 from __future__ import annotations
@@ -39,6 +39,9 @@ UNKNOWN = "unknown"
 NOTE = "upgrade"
 """The file has this key if some of its digests were computed in another way."""
 
+Models = list[list[str]]
+"""Pairs of the names of an engine group and of its model."""
+
 KEYS = (
     "data.apply_chat_template",
     "data.chat_template_kwargs",
@@ -59,7 +62,8 @@ marked `SHAPES_SCORES` counts once it leaves its default."""
 
 def series_of(resolved: Resolved, prompts: Sequence[Prompt]) -> int:
     """The number of this job's series, which is added if it is new. Raises OSError."""
-    run, digest = resolved.run_folder, digest_of(resolved, prompts, plugins_of(resolved), {})
+    run = resolved.run_folder
+    digest = digest_of(resolved, prompts, plugins_of(resolved), {}, judges_of(resolved))
     listed = read_object(run.path / FILE)
     if "digests" not in listed:
         stored = [run.latest_evaluation, *glob(run.evaluation(0).parent, "*.json")]
@@ -78,9 +82,13 @@ def series_of(resolved: Resolved, prompts: Sequence[Prompt]) -> int:
 
 
 def digest_of(
-    resolved: Resolved, prompts: Sequence[Prompt], plugins: list[str], defaults: Mapping[str, Any]
+    resolved: Resolved,
+    prompts: Sequence[Prompt],
+    plugins: list[str],
+    defaults: Mapping[str, Any],
+    judges: Models | None,
 ) -> str:
-    rows, scoring = rows_of(prompts), scoring_of(resolved, plugins, defaults)
+    rows, scoring = rows_of(prompts), scoring_of(resolved, plugins, defaults, judges)
     try:
         text = json.dumps([plain(rows), scoring], default=str)
     except UnsupportedValue:
@@ -131,17 +139,29 @@ def settings_of(resolved: Resolved, defaults: Mapping[str, Any]) -> list[Any]:
     return values
 
 
-def scoring_of(resolved: Resolved, plugins: list[str], defaults: Mapping[str, Any]) -> list[Any]:
-    config, values, kept = resolved.sections, settings_of(resolved, defaults), kept_code.sources()
+def scoring_of(
+    resolved: Resolved, plugins: list[str], defaults: Mapping[str, Any], judges: Models | None
+) -> list[Any]:
+    values, kept = settings_of(resolved, defaults), kept_code.sources()
     specs = list(map(PluginSpec.parse, plugins))
     functions = [(s.name, s.options, loading.code_of(s, kept)) for s in specs]
-    texts = [text for *_, code in functions for text in code]
-    texts += (kept.files[path] for spec in specs for path in kept.imported.get(spec.key, ()))
-    frozen = [g for g in config.rollout.groups if not takes_versions(g)]
-    # A script's object has no source, but names the modules that it uses.
-    if frozen and any(b"Judge" in text or b"rewards.judge" in text for text in texts):
-        values.append(sorted((g.name, Path(g.model).name) for g in frozen))  # folders may move
+    if judges is not None:
+        values.append(judges)
     return [*values, *functions]
+
+
+def judges_of(resolved: Resolved) -> Models | None:
+    """The `frozen_models` that scores may depend on, if any. The user's rewards and any
+    environment can ask each of them, even a teacher. Built-in rewards ask none."""
+    specs = map(PluginSpec.parse, plugins_of(resolved))
+    can_ask = resolved.sections.environment.key or not all(map(loading.is_built_in, specs))
+    return (frozen_models(resolved) or None) if can_ask else None
+
+
+def frozen_models(resolved: Resolved) -> Models:
+    """The models of the frozen groups, without their paths, because folders may move."""
+    frozen = (g for g in resolved.sections.rollout.groups if not takes_versions(g))
+    return sorted([g.name, Path(g.model).name] for g in frozen)
 
 
 def plugins_of(resolved: Resolved) -> list[str]:
