@@ -92,6 +92,9 @@ class Engine:
         overlap."""
         self.dead_reason = ""
         """Why it must be retired, once it was found dead. Never cleared."""
+        self.aside = False
+        """It stalls, so it gets no work and nobody waits for it (pulses.py). Unlike SUSPECT, this
+        starts no check that could end it, and can hold in any state."""
         self.evicted = False
         """It leaves because the cluster drains a node of its unit."""
         self.checking: asyncio.Task[Any] | None = None
@@ -152,6 +155,10 @@ class Engine:
         """Return to the previous state. Unlike `move`, this does not restart `first_wait`."""
         self._machine.clear_suspicion(reason)
         self.history.moved_mono_s = clock.now()
+        self._pool_changes.notify()
+
+    def set_aside(self, aside: bool) -> None:
+        self.aside = aside
         self._pool_changes.notify()
 
     def mark_dead(self, reason: str) -> bool:

@@ -73,11 +73,13 @@ class EngineLife:
         """Return whether the engine lacks its target version, and may install it now.
 
         An engine that is suspected of a fault may not install, until it has passed its health
-        check.
+        check. Nor may one that is set aside: the install's time limit could end it before its
+        stall counts as a hang.
         """
         engine, target = self.engine, self._target
         return (
             target is not None
+            and not engine.aside
             and engine.version != target.numbered.number
             and engine.state in (EngineState.STALE, EngineState.SERVING, EngineState.PAUSED)
             and self._shared.may_join(engine)

@@ -14,7 +14,7 @@ import math
 from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping
 from typing import Any
 
-from torchtitan_rl_ft.base.concurrency.tasks import cancel_and_wait
+from torchtitan_rl_ft.base.concurrency.tasks import cancel_and_wait, race
 from torchtitan_rl_ft.base.events import types as ev
 from torchtitan_rl_ft.base.liveness import clock
 from torchtitan_rl_ft.config.derived.groups import engine_groups
@@ -160,6 +160,11 @@ class EnginePool:
         """The present engine of each slot that has one, and the joined engines."""
         return itertools.chain(self._shared.engines(), self.joined)
 
+    @property
+    def _awaited(self) -> Iterator[Engine]:
+        """The engines that are not set aside."""
+        return (engine for engine in self.engines if not engine.aside)
+
     @contextlib.contextmanager
     def joining(self, engine: Engine) -> Generator[None]:
         """Count another machine's engine among `engines` during the block."""
@@ -228,7 +233,7 @@ class EnginePool:
         wanted = {n: t.numbered.number for n, t in self._shared.targets.items() if n in names}
         ready = [
             e
-            for e in self.engines
+            for e in self._awaited
             if e.version == wanted.get(e.group.name, -1) and e.state is EngineState.SERVING
         ]
         whole = [e for e in ready if e.group.role in ("regular", "frozen")]
@@ -240,7 +245,7 @@ class EnginePool:
         version after its own. Raises GroupUnknown."""
         names = {g.name for g in chosen(engine_groups(self._shared.rollout), name)}
         behind = EngineState.STALE, self._shared.version - 1
-        busy = [e.group for e in self.engines if e.state is EngineState.INSTALLING]
+        busy = [e.group for e in self._awaited if e.state is EngineState.INSTALLING]
         busy += [e.group for e in self.joined if (e.state, e.version) == behind]
         return sum(group.name in names and group.role != "prefill" for group in busy)
 
@@ -280,12 +285,12 @@ class EnginePool:
     async def check(self, timeout_s: float, recent_s: float = 0.0) -> tuple[int, list[int]]:
         """Check all serving engines now. One that has sent a token within `recent_s` needs no
         probe. Returns their number, and the slots of the dead ones, which are already out of
-        routing. A check that outlasts `timeout_s` continues in the background. Nobody waits for a
-        joined engine, whose link shows at once if it dies."""
+        routing. A check that outlasts `timeout_s` continues in the background. Nobody waits for an
+        engine that is set aside, or for a joined one, whose link shows at once if it dies."""
         probed = EngineState.SERVING, EngineState.SUSPECT
-        engines = [e for e in self._shared.engines() if e.state in probed]
+        engines = [e for e in self._shared.engines() if e.state in probed and not e.aside]
         if silent := [e for e in engines if not e.answered_within(recent_s)]:
-            tasks = [asyncio.create_task(self._verdict(e)) for e in silent]
+            tasks = [asyncio.create_task(race(self._verdict(e), _until_aside(e))) for e in silent]
             _, late = await asyncio.wait(tasks, timeout=timeout_s)
             for task in late:
                 task.cancel()  # cancels only the wait, not the check
@@ -308,8 +313,8 @@ class EnginePool:
 
     def all_current(self, version_number: int) -> bool:
         """Whether some engine serves that version, and all that should. Starting, standby,
-        dying and joined engines are ignored."""
-        policy = [e for e in self.engines if e.plan.takes_versions]
+        dying and joined engines are ignored, and so are those that are set aside."""
+        policy = [e for e in self._awaited if e.plan.takes_versions]
         meant = [e for e in policy if e.live and e.role in TAKES_VERSIONS]
         meant = [e for e in meant if e.serves(version_number) or self._shared.may_join(e)]
         return bool(meant) and all(e.serves(version_number) for e in meant)
@@ -355,6 +360,10 @@ class EnginePool:
             cause = f"after {minimum.timeout_s:g} s (recovery.below_minimum_timeout_s), {cause}"
         of_host = may_pass(cause) or any(slot.host_failed for slot in alike)
         raise PoolFailed(cause, never_up=never_up, may_pass=of_host)
+
+
+async def _until_aside(engine: Engine) -> None:
+    await engine.changes.wait_until(lambda: engine.aside, math.inf)
 
 
 def _slot(plan: SlotPlan, shared: Shared) -> Slot:

@@ -21,7 +21,7 @@ An engine's life cycle, from probe to kill:
 Three kinds of failure need no probe. `Incarnation.run` sees at once when a process exits.
 `verdict.judge` ends a start or an install that exceeds its time limit. And `Prober.run` drives the
 stall watch, which marks a hung engine as dead at a learned limit. That usually comes long before a
-probe.
+probe. Earlier still, it sets the engine aside, which only takes its work away.
 """
 
 from __future__ import annotations
@@ -93,6 +93,8 @@ class Prober:
         for group in {*self._pulses, *(engine.group.name for engine in self._watched)}:
             engines = [engine for engine in self._watched if engine.group.name == group]
             await self._pulses[group].look(engines, version, self._limits.allowed_stall_s, passed_s)
+            if self._limits.sets_aside:
+                self._pulses[group].set_aside(self._limits.allowed_stall_s)
 
     def judge_by(self, limits: HealthLimits) -> None:
         """Use `limits` for all later checks. Serving calls this when a job attaches with its own

@@ -1,7 +1,8 @@
 """Connects the engines to the stall watch (supervisor/stall_watch.py).
 
-It reads the pulses that an engine's processes write (models/platform/sglang_pulse.py), marks an
-engine that hangs as dead, and tells the prober what the processes of a silent engine are doing.
+It reads the pulses that an engine's processes write (models/platform/sglang_pulse.py), sets an
+engine that stalls aside, marks one that hangs as dead, and tells the prober what the processes of a
+silent engine are doing.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from dataclasses import replace
 from typing import Any
 
 from torchtitan_rl_ft.base.concurrency.changes import Changes
+from torchtitan_rl_ft.base.events import types as ev
 from torchtitan_rl_ft.base.events.log import EventSink
 from torchtitan_rl_ft.base.liveness.activity import activity_of
 from torchtitan_rl_ft.base.liveness.phase_file import PhaseRecord
@@ -46,7 +48,7 @@ class EnginePulses:
 
     def __init__(self, events: EventSink) -> None:
         self._watch = StallWatch(events, self._call, StallLimits())
-        self._looked = Changes()
+        self._events, self._looked = events, Changes()
         self._engines: dict[str, Engine] = {}
         self._titles: dict[Engine, list[dict[ProcessId, str]]] = {}
 
@@ -74,6 +76,33 @@ class EnginePulses:
             if late and not engine.dead_reason:
                 engine.mark_dead(await self._watch.report(part, part.suspects(), late))
                 return
+
+    def set_aside(self, allowed_s: float) -> None:
+        """Set aside each engine that the last look found late, if another one serves. Bring back
+        those whose stall has ended.
+
+        A prefill or decode engine is never set aside, because its partner waits for it.
+        """
+        late: dict[Engine, Part] = {}
+        for part in self._watch.parts.values():
+            engine = self._engines[part.records[0].name]
+            # The patience can grow during a stall, which must not bring the engine back.
+            if part.is_late(allowed_s) or (engine.aside and part.stall_s):
+                late[engine] = part
+        engines = [e for e in self._engines.values() if not (e.dead_reason or e.gone.is_set())]
+        another_serves = any(e.state is EngineState.SERVING and e not in late for e in engines)
+        for engine in engines:
+            stands_alone = engine.group.role not in ("prefill", "decode")
+            if engine.aside and engine not in late:
+                phase, cause = "back", f"{engine.name} is back at work"
+            elif engine in late and not engine.aside and another_serves and stands_alone:
+                record, stall_s = late[engine].suspects()[0], late[engine].stall_s
+                why = f"{record.who} has done no work for {stall_s:.1f} s in phase {record.phase}"
+                phase, cause = "set_aside", f"{engine.name} is set aside: {why}"
+            else:
+                continue
+            ev.emit(self._events, ev.Note, phase=phase, cause=cause, subject=engine.name)
+            engine.set_aside(engine in late)
 
     async def read(self, engine: Engine) -> Readings:
         """Read the pulse and the kernel's counters of the engine's processes now. Omit those that

@@ -82,6 +82,9 @@ class HealthLimits:
     """The same limit for an engine whose scheduler keeps a core busy, but shows no other work."""
     allowed_stall_s: float = 0.0
     """The stall that the stall watch allows, whatever it has learned."""
+    sets_aside: bool = True
+    """Whether the job can continue without an engine that stalls. Colocated trainers cannot,
+    because they need its memory."""
 
     @property
     def share_s(self) -> float:

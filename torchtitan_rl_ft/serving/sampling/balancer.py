@@ -9,6 +9,10 @@ closing its connection. This waits until the engine sends a token for any reques
 it is not hung. A prompt that has hung its engine thus stays there and is blamed, instead of hanging
 the next engine. A data-parallel engine keeps sending tokens while one of its ranks hangs, so each
 part is withdrawn at most once.
+
+An engine that is *set aside* stalls, and would act on no abort. Its attempts are withdrawn at once,
+whether they are queued or running. One of them may have caused the stall, so a part does this only
+once. If it hangs the next engine too, it stays there and is blamed.
 """
 
 from __future__ import annotations
@@ -224,10 +228,14 @@ class Balancer:
         """Start the moves that are worth their cost among the `engines` of a group.
 
         A running sample is aborted now. A queued attempt is withdrawn when its engine next sends a
-        token. In both cases, the router then sends the samples to their target.
+        token. In both cases, the router then sends the samples to their target. If there are any
+        `engines`, samples also leave those that are set aside.
         """
         now_s = self._clock()
         by_slot = {engine.slot: engine for engine in engines}
+        if engines:
+            for slot in [slot for slot in self._attempts if slot not in by_slot]:
+                self._leave_stall(group, slot)
         self._moving = {k: m for k, m in self._moving.items() if now_s - m.asked_s < MOVE_S}
         # Count the moves that are under way as done, so that the same imbalance is not fixed twice.
         for (attempt, _), move in self._moving.items():
@@ -244,6 +252,17 @@ class Balancer:
                 self._withdrawals.setdefault(attempt.slot, []).append(attempt)
             else:
                 in_background(_abort(attempt.destination.engines[-1], leg))
+
+    def _leave_stall(self, group: str, slot: int | None) -> None:
+        """If the engine in `slot` is set aside, withdraw its attempts that may move."""
+        for attempt in self._attempts[slot]:
+            work, engine = attempt.work, attempt.destination.engines[0]
+            if not engine.aside or work.request.group != group or work.left_stall:
+                continue
+            has_no_token = attempt.queued == attempt.samples
+            if (work.interruptible or has_no_token) and self.may_divide(work):
+                work.left_stall = engine.incident
+                attempt.withdraw()
 
     def _movables(self, group: str, slot: int) -> Iterator[Movable[Samples]]:
         """Yield the samples that could be moved off the engine in `slot`, oldest first."""

@@ -50,7 +50,8 @@ def choose(
 
 
 def _is_own_and_installing(engine: Engine) -> bool:
-    return engine.state is EngineState.INSTALLING and engine.plan.role is not EngineRole.JOINED
+    is_own = engine.plan.role is not EngineRole.JOINED
+    return is_own and engine.state is EngineState.INSTALLING and not engine.aside
 
 
 class Dispatcher:

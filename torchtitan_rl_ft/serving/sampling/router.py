@@ -91,7 +91,7 @@ class _Cleared(Exception):
 
 
 class _Withdrawn(Exception):
-    """Ends an attempt that the balancer took out of an engine's queue, to send it to another."""
+    """Ends an attempt that the balancer took from its engine, to send it to another."""
 
 
 class Router:
@@ -140,7 +140,7 @@ class Router:
         """The number of tokens that were kept after their engine failed or aborted the sample."""
 
         self.moved_samples = 0
-        """The number of samples that were moved to an engine with less load."""
+        """The number of samples that were moved for load, or off an engine that stalled."""
 
         self.reprefilled_tokens = 0
         """The number of tokens that were prefilled although an engine had computed them before."""
@@ -287,8 +287,8 @@ class Router:
             self._close_legs(work, attempt)
             return
         except _Withdrawn:
-            self.moved_samples += len(legs)
-            work.target = attempt.moves[None].target
+            self.moved_samples += sum(not leg.ended for leg in legs)
+            work.target = move.target if (move := attempt.moves.get(None)) else None
             work.was_withdrawn = True
             self._close_legs(work, attempt)
             return
@@ -441,6 +441,7 @@ class Router:
                 isolated=attempt.isolation is not Isolation.NONE,
                 was_read=was_read,
                 lengths=lengths,
+                left_stall=work.left_stall,
             )
 
     async def _ask(self, work: RoutedWork, attempt: LaneRequest, body: dict[str, Any]) -> None:

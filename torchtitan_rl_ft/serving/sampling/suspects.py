@@ -118,9 +118,14 @@ class Suspects(dict[Hashable, SuspectPrompt]):
         isolated: bool,
         was_read: bool,
         lengths: Mapping[int, int],
+        left_stall: Incident | None,
     ) -> None:
         """Record a failed attempt, which began after `earlier` failures. Concurrent attempts with
-        the same prompt thus count once."""
+        the same prompt thus count once.
+
+        `left_stall` is the incident of a stalled engine that the samples have left before. It is no
+        failure of the prompt, but is excused with the others if the prompt proves deadly.
+        """
         deaths = DEATHS_AFTER_FINISHING if hash(prompt) in self._finished else DEATHS
         suspect = self.setdefault(prompt, SuspectPrompt(deaths))
         incidents = [engine.incident for engine in engines]
@@ -128,7 +133,7 @@ class Suspects(dict[Hashable, SuspectPrompt]):
         for index, tokens in lengths.items():
             suspect.reached_tokens[index] = max(tokens, suspect.reached_tokens.get(index, 0))
         suspect.slots.update(engine.slot for engine in engines)
-        suspect.incidents.update(incidents)
+        suspect.incidents.update(incidents, [left_stall] if left_stall else [])
         if suspect.failures > 1:
             suspect.isolation = Isolation.ALONE
         elif not was_read:

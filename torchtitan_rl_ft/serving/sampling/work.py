@@ -8,7 +8,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from torchtitan_rl_ft.journal.samples import GenerateRequest, RequestFailed
-from torchtitan_rl_ft.serving.engines.engine import Engine
+from torchtitan_rl_ft.serving.engines.engine import Engine, Incident
 from torchtitan_rl_ft.serving.engines.image_files import ImageFiles
 from torchtitan_rl_ft.serving.engines.samples import Draft
 from torchtitan_rl_ft.serving.sampling.progress import Progress
@@ -68,6 +68,8 @@ class RoutedWork:
     """The slot to which it is moving."""
     was_withdrawn: bool = False
     """Whether it has moved from a queue before."""
+    left_stall: Incident | None = None
+    """The incident of the engine that was set aside while it held these samples, if they moved."""
     failures: int = 0
     aborts: int = 0
     fault: str = "no engine serves, or none has room"
