@@ -13,7 +13,9 @@ MOST_KILLS = 2
 class Faults:
     def __init__(self, world):
         self.world, self.rng, self.kinds = world, world.rng, world.scenario.kinds
-        self.killed, self.slowed = [], set()
+        self.killed, self.hung, self.slowed = [], [], set()
+        self.poison = None
+        """The tokens of a prompt whose prefill hangs its engine."""
 
     def strikes(self, kind, subject=None):
         possible = kind in self.kinds and self.world.seen[kind] < MOST_OF_A_KIND
@@ -29,6 +31,15 @@ class Faults:
             self.world.after(delay_s := self.rng.uniform(0, 0.05), client.kill)
             self.world.after(delay_s + self.rng.choice([0.001, 1]), process.gone.set)
 
+    def hang(self, client):
+        self.hung.append(client)
+        self.killed.append(client.name)
+        client.awake.clear()
+
+    def stall(self, client, seconds):
+        client.awake.clear()
+        self.world.after(seconds, client.wake_up)
+
     async def run(self):
         while kinds := [kind for kind in TIMED if kind in self.kinds]:
             await asyncio.sleep(self.rng.expovariate(len(kinds) / self.world.scenario.step_s))
@@ -39,7 +50,13 @@ class Faults:
 
     def _strike(self, kind, client, engines):
         world, rng = self.world, self.rng
+        may_stall = not client.stalled and world.serving.has_learned_limits
         match kind:
+            case "stall" if may_stall and self.strikes(kind, client.name):
+                self.stall(client, rng.uniform(1, 12))
+            case "hang" if may_stall and len(self.killed) < MOST_KILLS:
+                if self.strikes(kind, client.name):
+                    self.hang(client)
             case "kill":
                 self.may_kill(kind, client)
             case "slow" if self.strikes(kind, client.name):

@@ -125,11 +125,15 @@ class Oracle:
                 assert {*parts} <= faults.slowed, f"a healthy engine is blamed: {event}"
             case {"kind": "fault"} | {"new": "suspect"}:
                 assert event["subject"] in faults.killed, f"a healthy engine is blamed: {event}"
+            case {"phase": "set_aside"}:
+                stalled = [c.name for c in self.world.serving.incarnations if c.stalled]
+                assert event["subject"] in stalled, f"a working engine is set aside: {event}"
             case {"kind": "eval"}:
                 self._check_evaluation(event["step"], event["version"])
 
     def check_suspicion(self, engines):
-        assert not all(e.client.alive for e in engines), "a prompt is suspected without a death"
+        hit = [e for e in engines if not e.client.alive or e.client in self.world.faults.hung]
+        assert hit, "a prompt is suspected without a death or a hang"
 
     @property
     def _lost_calls(self):

@@ -16,6 +16,18 @@ class RecordingEngine(ModelledEngine):
         super().__init__(name, world.scenario.costs(), world.language.write)
         self.world, self.faults, self.source = world, world.faults, ""
         self.stints = {}  # by the identity of their sampling parameters, which this keeps alive
+        self.awake, self.marks = asyncio.Event(), 0
+        self.awake.set()
+
+    @property
+    def stalled(self):
+        """Its scheduler begins no further batch, and handles no request."""
+        return not self.awake.is_set()
+
+    def wake_up(self):
+        self.marks += 1
+        self.awake.set()
+        self._wake()
 
     async def generate(self, body, take, timeout_s):
         call, oracle, first = CALL.get(), self.world.oracle, len(self.world.oracle.stints)
@@ -45,7 +57,11 @@ class RecordingEngine(ModelledEngine):
                 stint.loses_unsent = True
             raise
         except asyncio.CancelledError:
-            if self.alive and not any(stint.sent for stint in stints):
+            if self.world.serving.incarnations[self].engine.aside:
+                self.world.seen["left a stall"] += 1
+                for stint in stints:
+                    stint.loses_unsent = True
+            elif self.alive and not any(stint.sent for stint in stints):
                 if not call.abandoned:
                     self._moves("queued move", stints)
                 for stint in stints:  # serving moves it also until it notices a lost caller
@@ -53,6 +69,7 @@ class RecordingEngine(ModelledEngine):
             raise
 
     async def abort(self, rid, timeout_s):
+        await self.awake.wait()
         chosen = [answer for answer in self.held if answer.rid == rid]
         self._moves("running move", [self._stint(answer) for answer in chosen])
         if self.faults.strikes("lost abort", self.name):
@@ -63,6 +80,7 @@ class RecordingEngine(ModelledEngine):
         self._check_alive()
 
     async def abort_all(self, timeout_s):
+        await self.awake.wait()
         self._check_alive()
         for answer in self.held:
             self._stint(answer).call.disturbed = True
@@ -70,7 +88,16 @@ class RecordingEngine(ModelledEngine):
 
     async def probe(self, timeout_s):
         await asyncio.sleep(0.01)
+        await self.awake.wait()
         self._check_alive()
+
+    async def pause(self, mode, timeout_s):
+        await self.awake.wait()
+        await super().pause(mode, timeout_s)
+
+    async def resume(self, timeout_s):
+        await self.awake.wait()
+        await super().resume(timeout_s)
 
     async def queues(self, timeout_s):
         self._check_alive()
@@ -81,6 +108,7 @@ class RecordingEngine(ModelledEngine):
             if not stint.ended:
                 stint.loses_unsent = stint.call.disturbed = True
         super().kill()
+        self.awake.set()
 
     fence = kill
 
@@ -101,6 +129,12 @@ class RecordingEngine(ModelledEngine):
         for answer in answers:  # SGLang drops the unsent tokens of a retracted sample
             self._stint(answer).loses_unsent |= answer in self.queue
         self._abort(answers.__contains__)
+
+    def _schedule(self):
+        if self.queue and self.queue[0].context.tolist() == self.faults.poison and not self.stalled:
+            self.faults.hang(self)
+        if not self.stalled:
+            super()._schedule()
 
     def _finish_batch(self):
         for answer in self._batch.answers:

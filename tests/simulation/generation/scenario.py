@@ -7,6 +7,7 @@ from benchmarks.placement.costs import Costs
 from torchtitan_rl_ft.config import sections
 
 TIMED = "kill", "slow", "full queue", "add", "remove", "cut connection", "restart rollout"
+TIMED += "stall", "hang"
 """These faults strike at random times."""
 
 CHANCES = {

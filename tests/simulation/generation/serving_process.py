@@ -4,7 +4,10 @@ import asyncio
 from types import SimpleNamespace
 
 from simulation.generation.recording_engine import RecordingEngine
+from torchtitan_rl_ft.base.liveness.activity import Activity, activity_of
+from torchtitan_rl_ft.base.liveness.phase_file import PhaseRecord
 from torchtitan_rl_ft.base.run_folder import RunFolder
+from torchtitan_rl_ft.models.platform.sglang_pulse import GENERATE
 from torchtitan_rl_ft.serving.engines.engine import Engine
 from torchtitan_rl_ft.serving.engines.groups import slot_plan
 from torchtitan_rl_ft.serving.engines.incarnation import Incarnation
@@ -39,6 +42,19 @@ class Process:
         pass
 
 
+async def pulse_of(pulses, engine):
+    """Stands in for `EnginePulses._records`. An engine is one scheduler, in one phase."""
+    client, pid = engine.client, engine.process.shown["pid"]
+    client.marks += not client.stalled
+    process = {"name": engine.name, "rank": "scheduler", "pid": pid, "start_time": 0, "host": ""}
+    progress = {"marks": client.marks, "beats": int(client.world.now), "counts": {GENERATE: 1}}
+    return [PhaseRecord(**process, **progress, phase=GENERATE, settled=True)]
+
+
+async def ask_host(engine, record, function, *arguments):
+    return Activity() if function is activity_of else ""
+
+
 class ModelledIncarnation(Incarnation):
     async def _wait_until_up(self):
         await asyncio.sleep(self.engine.process.start_s)
@@ -58,6 +74,11 @@ class Serving(ServingService):
         self.pool.slots.clear()
         for _ in range(world.scenario.engines):
             self.add_engine()
+        world.spawn(self._shared.prober.run())
+
+    @property
+    def has_learned_limits(self):
+        return any(pulses._watch.limits.known for pulses in self._shared.prober._pulses.values())
 
     def add_engine(self):
         plan = slot_plan(self._rollout, len(self.pool.slots))

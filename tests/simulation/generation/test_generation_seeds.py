@@ -29,7 +29,7 @@ def test_each_sample_is_generated_once_with_the_tokens_of_one_engine(seed):
 @pytest.mark.timeout(600)
 def test_the_seeds_provoke_what_they_claim():
     seen = sum(map(survive, SEEDS), Counter())
-    placement = "split", "running move", "queued move"
+    placement = "split", "running move", "queued move", "left a stall"
     effects = "full cache", "refused_requests", "continued_tokens", "several versions", "supersede"
     assert [what for what in (*KINDS, *placement, *effects) if not seen[what]] == []
     jobs = [Scenario.of(seed) for seed in SEEDS if survive(seed)["moved_samples"]]

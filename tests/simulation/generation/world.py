@@ -24,12 +24,13 @@ from simulation.generation.calls import RecordingClient
 from simulation.generation.connections import Session, StreamResponse
 from simulation.generation.faults import Faults
 from simulation.generation.oracle import Oracle
-from simulation.generation.serving_process import Serving
+from simulation.generation.serving_process import Serving, ask_host, pulse_of
 from simulation.virtual_loop import VirtualLoop
 from torchtitan_rl_ft.base.concurrency.changes import Changes
 from torchtitan_rl_ft.journal.samples import GenerateRequest
 from torchtitan_rl_ft.rollout.job_environment import JobEnvironment
 from torchtitan_rl_ft.rollout.serving_client import ServingUnavailable
+from torchtitan_rl_ft.serving.engines import pulses
 from torchtitan_rl_ft.serving.routes import Routes
 from torchtitan_rl_ft.serving.sampling.suspects import Suspects
 from torchtitan_rl_ft.task.data.codec import Codec
@@ -43,7 +44,9 @@ class Task(asyncio.Task):
 
 
 class World:
-    def __init__(self, scenario):
+    def __init__(self, scenario, *scripts):
+        """Each of `scripts` is called with the world, which lasts until they have ended."""
+        self.scripts = scripts
         self.scenario, self.config = scenario, scenario.config()
         self.rng, self.timers = random.Random(scenario.seed), VirtualLoop()
         self.events, self.seen, self.tasks, self.failure = [], Counter(), set(), None
@@ -88,6 +91,8 @@ class World:
             (uuid, "uuid4", lambda: uuid.UUID(int=self.rng.getrandbits(128))),
             (web, "StreamResponse", StreamResponse),
             (Suspects, "failed", suspect),
+            (pulses.EnginePulses, "_records", pulse_of),
+            (pulses, "_call", ask_host),
         ]
 
     async def _job(self):
@@ -95,6 +100,7 @@ class World:
         self.serving = Serving(self)
         self.session = Session(self, Routes(self.serving, lambda: None).table())
         clients = [self.spawn(self._roll_out()), self.spawn(self._ask_with_penalties())]
+        clients += [self.spawn(script(self)) for script in self.scripts]
         others = [self.spawn(self._train()), self.spawn(self.faults.run())]
         try:
             while not all(client.done() for client in clients):
@@ -102,6 +108,9 @@ class World:
                 assert self.now < LONGEST_JOB_S, f"stuck: {self.host.loop.status()}"
             for other in others:
                 other.cancel()
+            while any(client.stalled for client in self.serving.incarnations):
+                await self._wait(1)
+                assert self.now < LONGEST_JOB_S, "a hung engine is not killed"
             await self._wait(2)  # for serving to notice closed connections
             self.oracle.check_end(self.host.journal)
         finally:
