@@ -92,7 +92,12 @@ def test_an_engine_that_takes_a_version_for_long_is_left_alone(role: ServingRole
         assert role.states()[0] == "installing"
         assert check(role)[0] == {"checked": 1, "retired": []}
         faults.resume([victim])
-        assert publishing.result()["installed"] == [0, 1]
+        published = publishing.result()
+    # The publish waits for it only until it is set aside.
+    was_set_aside = any(e["phase"] == "set_aside" for e in role.events("note"))
+    assert published["installed"] == [0, 1] or (was_set_aside and published["installed"] == [1])
+    role.until(lambda: role.states() == ["serving", "serving"])
+    assert [e["version"] for e in role.engines()] == [published["version"]] * 2
     assert role.events("exit") == []
 
 
