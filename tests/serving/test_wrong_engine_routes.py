@@ -1,6 +1,7 @@
 """Serving names the engine of each token, examines its engines, and retires a wrong one."""
 
 import contextlib
+from dataclasses import replace
 
 import pytest
 from policies import tiny_model, token_of
@@ -51,6 +52,16 @@ async def test_a_slot_that_stays_wrong_is_parked_however_long_a_step_takes(tmp_p
         assert not (await client.examine(EXAMINE)).starting
         await pool.service.scale(None)
         await pool.until(lambda: pool.states() == ["serving"] * 2)
+
+
+async def test_a_test_without_an_engine_that_is_set_aside_is_not_the_last_word(tmp_path):
+    async with serving(tmp_path) as (pool, client):
+        prober = pool.service.pool._shared.prober
+        prober.judge_by(replace(prober._limits, sets_aside=False))  # it would bring the engine back
+        pool.service.pool.slots[1].engine.set_aside(True)
+        found = await client.examine(EXAMINE)
+    assert {name for c in found.continuations for name in engine_names(c.source)} == {"engine-0"}
+    assert found.starting
 
 
 async def test_convictions_outlast_a_restart_of_serving(tmp_path):

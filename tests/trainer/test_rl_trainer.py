@@ -30,7 +30,7 @@ from torchtitan_rl_ft import config_registry
 from torchtitan_rl_ft.base.exit_codes import ExitCode
 from torchtitan_rl_ft.base.host.gpus import ON_GPUS_ENV
 from torchtitan_rl_ft.base.host.ports import free_port
-from torchtitan_rl_ft.base.liveness import pulse
+from torchtitan_rl_ft.base.liveness import progress, pulse
 from torchtitan_rl_ft.base.liveness.epochs import EPOCH_ENV
 from torchtitan_rl_ft.base.run_folder import REPLICA_ENV, STANDBY_ENV
 from torchtitan_rl_ft.base.session_folder import Owner
@@ -331,6 +331,13 @@ def test_logprobs_loss_and_clipping_equal_the_reference(run, backend):
     norm = torch.nn.utils.clip_grad_norm_(reference.model.parameters(), 1.0).item()
     norms = [trainer.clip_grad_norm(*limit).item() for limit in ([0.1], [], [])]
     assert_close(norms, [norm, 0.1, 0.05])
+
+
+def test_each_gradient_counts_as_progress(run):
+    trainer = loaded(run)
+    count = progress.count()
+    trainer.forward_backward(row_of(trainer))
+    assert progress.count() - count >= len(trained_parameters(trainer))
 
 
 @pytest.mark.parametrize(("updates", "compiled"), [(1, False), (2, True)])

@@ -66,7 +66,8 @@ def routes(service: ServingService, forget_samples: Callable[[], None]) -> list[
             answers += await joined
         except (RequestRejected, ImageLost) as e:
             raise RequestError(IMAGE_LOST if isinstance(e, ImageLost) else 400, str(e)) from e
-        found = Examined([each for some in answers for each in some], pool.starting)
+        awaited = pool.starting or any(e.aside and e.plan.takes_versions for e in pool.engines)
+        found = Examined([each for some in answers for each in some], awaited)
         return web.json_response(msgspec.to_builtins(found))
 
     async def retire(request: web.Request) -> web.Response:

@@ -6,6 +6,7 @@ import contextlib
 import pytest
 from policies import tiny_model
 from serving_pool import open_pool
+from waiting import until
 
 from torchtitan_rl_ft.base.liveness import stalls
 from torchtitan_rl_ft.config.sections import EngineGroup
@@ -52,6 +53,21 @@ async def test_nobody_waits_for_an_engine_that_is_set_aside(tmp_path, model):
         assert await pool.publish(1, deadline_s=600.0, scale=1.1) == (2, [1])
         assert pool.states() == ["stale", "serving"]
         assert not pool.seen("fault") and not pool.seen("move")
+
+
+async def test_a_stall_that_is_excused_brings_no_engine_back(tmp_path, model, monkeypatch):
+    async with stalled_pool(tmp_path, model, 600) as (pool, asked):
+        await asked
+        looks = []
+
+        def a_compiler_runs(watch):
+            looks.append(None)
+            for part in watch.parts.values():
+                part.stall_s = 0.0
+
+        monkeypatch.setattr(pulses.StallWatch, "_excuse_hosts_that_compile", a_compiler_runs)
+        await until(lambda: len(looks) >= 3, 60)
+        assert [note["phase"] for note in pool.seen("note")] == ["set_aside"]
 
 
 async def test_a_stall_that_outlasts_the_limit_of_an_install_costs_no_restart(tmp_path, model):

@@ -81,7 +81,7 @@ class Continuation(msgspec.Struct):
 class Examined(msgspec.Struct):
     continuations: list[Continuation]
     starting: bool
-    """A further engine is about to serve."""
+    """A further engine is about to serve: it starts, or is set aside."""
 
 
 class Examine(msgspec.Struct):
