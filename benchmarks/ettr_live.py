@@ -14,10 +14,10 @@ cost of c steps, the share kept is 10 / (10 + c). `--only kills` runs the series
 `--only mixed` runs another arm on the series' load, with the time limits and restart budgets of
 `torchtitan init`. Kills, hangs and lack of memory take turns, one in every ten steps, during a
 training pass or a generation. A round has six faults, and gives one trial. Each fault is charged
-the extra time of its steps, against the median of the steps at full strength around it. Aims: 95 %
-of the throughput is kept, and that figure is known to 3 points. The job is then preempted and
-resumed. Four rounds (--rounds) take about half an hour, and the result is ettr_mixed.json. --quick
-has three faults in a row.
+the extra time of its ten steps, against the median of the steps at full strength around it. The
+next fault waits until the job is at full strength. Aims: 95 % of the throughput is kept, and that
+figure is known to 3 points. The job is then preempted and resumed. Four rounds (--rounds) take up
+to 80 minutes, and the result is ettr_mixed.json. --quick has three faults in a row.
 
 Separate jobs, the arms, compare the ways to recover, and validate the simulator.
 

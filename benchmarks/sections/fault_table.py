@@ -119,9 +119,9 @@ def time_lost(in_turn: Result, lone: Result, hosts: Result) -> list[str]:
         two replica groups, two engines and the default time limits. A crash is a SIGKILL, and lack
         of memory is an injected `torch.OutOfMemoryError`. A process that hangs sleeps forever in
         the middle of its work. The time lost is what the fault adds to the steps until the job is
-        at full strength, against the median of the steps around them. Those vary too, so each time
-        is uncertain by a few seconds, and can even be negative. The preempted job gets SIGTERM,
-        saves, and is started again at once.""",
+        at full strength, at most ten, against the median of the steps around them. Those vary too,
+        so each time is uncertain by several seconds, and can even be negative. The preempted job
+        gets SIGTERM, saves, and is started again at once.""",
         f"""**The only trainer** is killed in different phases of a step, in a job with one replica
         group. It restored a [memory snapshot](docs/reference/memory-snapshots.md) after
         {sum(kill["restored"] is not None for kill in kills)} of {len(kills)} kills. The time lost

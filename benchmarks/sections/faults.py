@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from statistics import median
+
 from benchmarks.common.learning.record import stored_runs
 from benchmarks.common.live import mixed
 from benchmarks.episodes.probes import CALL_S, TURNS
@@ -22,17 +24,22 @@ def headline(r: Result) -> str:
 def throughput(r: Result) -> list[str]:
     windows, rounds = r.figures["windows"], mixed.rounds(r.figures)
     first_s, last_s = (mixed.usual_s(window) for window in (windows[0], windows[-1]))
+    late = ""
+    if late_steps := mixed.late_steps(windows):
+        late = f"""If a group still has a smaller micro-batch after ten steps, the next fault waits.
+        The figure leaves out those {len(late_steps)} steps, whose median was
+        {median(late_steps):.2f} times the usual step."""
     return [
         f"""{headline(r)} This is the job with two replica groups above, without its preemption. A
         trial is a round of {len(mixed.FAULTS)} faults: a trainer and an engine each crash and hang,
         and each group runs out of memory. The {count(len(rounds), "round")} kept
-        {span(map(mixed.kept_percent, rounds), ".1f")} %. Every step counts, so the job's
-        checkpoints, one every ten minutes, count as losses too. The worst ten steps lost
+        {span(map(mixed.kept_percent, rounds), ".1f")} %. The job's checkpoints, one every ten
+        minutes, count as losses too. The worst ten steps lost
         {max(map(mixed.lost_s, windows)):.0f} s.""",
         f"""The machine's speed drifts, so each fault is compared with the median of the steps at
         full strength just before and after it. A slowdown that never ends would thus escape the
         figure. That median was {first_s:.1f} s at the first fault, and {last_s:.1f} s at the
-        last.""",
+        last. {late}""",
     ]
 
 

@@ -37,6 +37,13 @@ def test_ten_steps_bear_the_whole_loss(steps_s):
     assert kept.value == pytest.approx(80) and not kept.met
 
 
+def test_the_page_names_the_steps_of_a_long_recovery_that_it_leaves_out():
+    found = figures([10] * 10)
+    found["windows"][0] |= {"steps_s": [10] * 10 + [12] * 7 + [10] * 4, "recovery_steps": 17}
+    text = " ".join(" ".join(faults.throughput(Result(found))).split())
+    assert "keeps 100.0 %" in text and "those 7 steps, whose median was 1.20 times" in text
+
+
 def test_neither_unequal_faults_nor_a_drift_in_speed_widen_the_interval():
     windows = [
         window(*fault, [step_s * (1 + cost)] + [step_s] * 9, [step_s])

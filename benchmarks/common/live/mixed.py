@@ -132,16 +132,25 @@ def usual_s(window: Window) -> float:
     return median(window["calm_s"])
 
 
-def lost_s(window: Window, steps: int | None = None) -> float:
-    """In the window's first `steps` steps, or in all."""
-    steps_s = window["steps_s"][:steps]
+def lost_s(window: Window, steps: int = WINDOW_STEPS) -> float:
+    """In the window's first `steps` steps, and at most in ten. A job can keep a smaller micro-batch
+    for a hundred steps, whose sum would mostly measure the machine's drift."""
+    steps_s = window["steps_s"][: min(steps, WINDOW_STEPS)]
     return sum(steps_s) - len(steps_s) * usual_s(window)
 
 
 def kept_percent(windows: Sequence[Window]) -> float:
-    """Ten steps bear the whole loss of a fault, also if its window has more."""
     needed_s = WINDOW_STEPS * sum(map(usual_s, windows))
     return 100 * needed_s / (needed_s + sum(map(lost_s, windows)))
+
+
+def late_steps(windows: Sequence[Window]) -> list[float]:
+    """The steps of recoveries that `lost_s` leaves out, as multiples of the usual step."""
+    return [
+        step_s / usual_s(window)
+        for window in windows
+        for step_s in window["steps_s"][WINDOW_STEPS : window["recovery_steps"]]
+    ]
 
 
 def rounds(figures: dict[str, Any]) -> list[list[Window]]:
