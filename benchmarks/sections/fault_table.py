@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from statistics import fmean
+from statistics import fmean, median
 from typing import NamedTuple
 
 from benchmarks.common.live import mixed
@@ -89,14 +89,14 @@ def rows(in_turn: Result, lone: Result, hosts: Result) -> list[Row]:
 
 
 def in_readme(in_turn: Result, lone: Result, hosts: Result) -> list[str]:
-    cells = [(row.fault, row.response, _lost(row)) for row in rows(in_turn, lone, hosts)]
+    cells = [(row.fault, row.response, _median(row)) for row in rows(in_turn, lone, hosts)]
     steps_s = usual_step_s(in_turn), lone.figures["step_s"]
     return [
         markdown_table(("fault", "what the job does", "time lost"), cells),
-        f"""Each time is the range of what single faults [added until the job had
-        recovered](BENCHMARKS.md#time-lost-to-each-fault). The model is SmolLM2-135M, with steps of
-        {span(steps_s, ".0f")} s. For a lost host, the time is the stall of a job on a tiny
-        model.""",
+        f"""Each time is the median of what single faults [added until the job had
+        recovered](BENCHMARKS.md#time-lost-to-each-fault), and is uncertain by several seconds. The
+        model is SmolLM2-135M, with steps of {span(steps_s, ".0f")} s. For a lost host, the time is
+        the stall of a job on a tiny model.""",
     ]
 
 
@@ -106,7 +106,7 @@ def usual_step_s(in_turn: Result) -> float:
 
 def time_lost(in_turn: Result, lone: Result, hosts: Result) -> list[str]:
     cells = [
-        (row.fault, _lost(row), len(row.costs_s), f"{row.step_s:.1f} s")
+        (row.fault, _median(row), _range(row), len(row.costs_s), f"{row.step_s:.1f} s")
         for row in rows(in_turn, lone, hosts)
     ]
     kills, rewind, lone_step_s = (lone.figures[key] for key in ("kills", "replay", "step_s"))
@@ -114,7 +114,7 @@ def time_lost(in_turn: Result, lone: Result, hosts: Result) -> list[str]:
     return [
         """When a part of a job fails, only that part restarts. The table shows how much longer the
         job then takes. Its rows come from three jobs, which the paragraphs below describe.""",
-        markdown_table(("fault", "time lost", "trials", "usual step"), cells),
+        markdown_table(("fault", "time lost: median", "range", "trials", "usual step"), cells),
         """**Crashes, hangs, lack of memory and preemption** strike a sync job on SmolLM2-135M with
         two replica groups, two engines and the default time limits. A crash is a SIGKILL, and lack
         of memory is an injected `torch.OutOfMemoryError`. A process that hangs sleeps forever in
@@ -140,5 +140,9 @@ def time_lost(in_turn: Result, lone: Result, hosts: Result) -> list[str]:
     ]
 
 
-def _lost(row: Row) -> str:
-    return f"{span(row.costs_s, 'z.0f')} s" if row.costs_s else "not measured"
+def _median(row: Row) -> str:
+    return f"{median(row.costs_s):z.0f} s" if row.costs_s else "not measured"
+
+
+def _range(row: Row) -> str:
+    return f"{span(row.costs_s, 'z.0f')} s" if row.costs_s else ""

@@ -62,7 +62,7 @@ def test_the_pages_have_no_aims():
 def test_both_pages_follow_a_new_result(results, monkeypatch):
     rerun_mixed(results, monkeypatch)
     page, readme = words(pages.page(results)), words(pages.readme(results))
-    assert "| A trainer crashes | 25 s | 6 | 10.0 s |" in page
+    assert "| A trainer crashes | 25 s | 25 s | 6 | 10.0 s |" in page
     assert "finish the step | 25 s |" in readme
     for text in (page, readme):
         assert "keeps 80.0 % of its throughput" in text and "| not measured |" in text
