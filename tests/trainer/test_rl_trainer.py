@@ -334,7 +334,7 @@ def test_logprobs_loss_and_clipping_equal_the_reference(run, backend):
 
 
 def test_each_gradient_counts_as_progress(run):
-    trainer = loaded(run)
+    trainer = loaded(run.set())
     count = progress.count()
     trainer.forward_backward(row_of(trainer))
     assert progress.count() - count >= len(trained_parameters(trainer))

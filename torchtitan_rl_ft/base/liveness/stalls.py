@@ -118,6 +118,9 @@ class Part:
     patience_s: float = math.inf
     """How long the job waits for the part before it sets the part aside. supervisor/stall_watch.py
     sets it."""
+    is_well: bool = False
+    """Whether the last reading showed work or a declared wait. `stall_s` can also be 0 because a
+    stall is excused."""
     builds: bool = False
     """Whether a child process, such as a compiler, used the CPU between the last two readings."""
     activities: dict[str, Activity] = field(default_factory=dict)
@@ -208,7 +211,8 @@ class Part:
         else:
             self.stopped_s = 0.0
 
-        if reported_work or usage.moved_data or usage.compiled or self.waits:
+        self.is_well = reported_work or usage.moved_data or usage.compiled or self.waits
+        if self.is_well:
             survived_s = 0.0 if was_stopped else self.stall_s
             self.stall_s = self.limit_s = self.excused_s = 0.0
             return survived_s

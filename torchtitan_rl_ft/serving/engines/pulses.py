@@ -87,7 +87,7 @@ class EnginePulses:
         for part in self._watch.parts.values():
             engine = self._engines[part.records[0].name]
             # Only work brings an engine back, not a longer patience or a stall that is excused.
-            if part.is_late(allowed_s) or (engine.aside and part.needs_activities):
+            if part.is_late(allowed_s) or (engine.aside and not part.is_well):
                 late[engine] = part
         engines = [e for e in self._engines.values() if not (e.dead_reason or e.gone.is_set())]
         another_serves = any(e.state is EngineState.SERVING and e not in late for e in engines)
