@@ -43,6 +43,7 @@ def routes(service: ServingService, forget_samples: Callable[[], None]) -> list[
         if not await pool.wait_until(ready, WAIT_S):
             raise RequestError(503, "the engines do not serve these weights yet")
         servers = pool.servers(POLICY)
+        any_aside = any(engine.aside and engine.plan.takes_versions for engine in pool.engines)
         prompts = body.prompts[: max(1, body.samples // max(1, len(servers)))]
         try:
             images = [await service.sampler.images(prompt, POLICY) for prompt in prompts]
@@ -66,8 +67,7 @@ def routes(service: ServingService, forget_samples: Callable[[], None]) -> list[
             answers += await joined
         except (RequestRejected, ImageLost) as e:
             raise RequestError(IMAGE_LOST if isinstance(e, ImageLost) else 400, str(e)) from e
-        awaited = pool.starting or any(e.aside and e.plan.takes_versions for e in pool.engines)
-        found = Examined([each for some in answers for each in some], awaited)
+        found = Examined([each for some in answers for each in some], pool.starting or any_aside)
         return web.json_response(msgspec.to_builtins(found))
 
     async def retire(request: web.Request) -> web.Response:

@@ -91,9 +91,10 @@ class EnginePulses:
                 late[engine] = part
         engines = [e for e in self._engines.values() if not (e.dead_reason or e.gone.is_set())]
         another_serves = any(e.state is EngineState.SERVING and e not in late for e in engines)
+        were_read = {part.records[0].name for part in self._watch.parts.values()}
         for engine in engines:
             stands_alone = engine.group.role not in ("prefill", "decode")
-            if engine.aside and engine not in late:
+            if engine.aside and engine not in late and engine.name in were_read:
                 phase, cause = "back", f"{engine.name} is back at work"
             elif engine in late and not engine.aside and another_serves and stands_alone:
                 record, stall_s = late[engine].suspects()[0], late[engine].stall_s
