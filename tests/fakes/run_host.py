@@ -20,6 +20,7 @@ import numpy as np
 from aiohttp import web
 
 from torchtitan_rl_ft.base.events.log import EventLog
+from torchtitan_rl_ft.base.liveness.leases import Leases, replica_name
 from torchtitan_rl_ft.base.liveness.loop_beats import beating
 from torchtitan_rl_ft.base.rpc.server import error_response, make_app, start
 from torchtitan_rl_ft.base.run_folder import RunFolder
@@ -107,6 +108,7 @@ async def host(run: RunFolder, args: argparse.Namespace) -> None:
         last_step=steps,
         exits=exits_of(resolved),
         join_timeout_s=resolved.sections.fault_tolerance.join_timeout_ms / 1000,
+        set_aside=lambda group: Leases(run).is_set_aside(replica_name(group)),
     )
     versions: dict[tuple[int, str], int] = {}
     counter = itertools.count(1)
