@@ -132,7 +132,8 @@ def test_a_cluster_without_a_token_is_refused_unless_allowed(tmp_path):
     with RayHosts(tmp_path, workers=1, gpus=4, env={"RAY_AUTH_MODE": "disabled"}) as hosts:
         error, _ = refusal(hosts.head)
         assert error.startswith("on nodes head and node1, Ray runs without token authentication")
-        assert "token authentication" in refusal(hosts.head, RAY_AUTH_MODE="token")[0]
+        error, _ = refusal(hosts.head, RAY_AUTH_MODE="token")
+        assert "or the cluster takes none; set RAY_AUTH_MODE" in error
         code, found = doctor(hosts.head, "--cluster.allow_unauthenticated")
         assert code == ExitCode.DONE, found
         assert found["placement"]["text"].startswith("losing node node1 would leave 0 of 2")

@@ -58,9 +58,8 @@ def failure(error: BaseException) -> str:
     text = "".join(traceback.format_exception(error))
     if "AuthenticationError" in text or "InvalidAuthToken" in text:
         return (
-            f"the Ray token of host {socket.gethostname()} is missing or wrong; set "
-            "RAY_AUTH_TOKEN_PATH to a file with the cluster's token, and RAY_AUTH_MODE as for "
-            "`ray start`"
+            f"the Ray token of host {socket.gethostname()} is missing or wrong, or the cluster "
+            "takes none; set RAY_AUTH_MODE and RAY_AUTH_TOKEN_PATH as for `ray start`"
         )
     reason = str(error.__cause__ or error).strip().rpartition("\n")[2]
     problem = f"cannot join the Ray cluster ({reason}); check it with `ray status`"
