@@ -313,8 +313,9 @@ class Recovery:
         if self._joined and from_step > 0 and missed > 0:
             cause = (
                 f"trainer-{self.group.config.replica_id} missed {missed} step(s) and healed "
-                "without a restart; if that repeats, look for a slow host or raise "
-                "fault_tolerance.join_timeout_ms"
+                "without a restart; if that repeats, look for a slow host, or raise "
+                "fault_tolerance.join_timeout_ms (recovery.allowed_stall_s if the group was set "
+                "aside)"
             )
             ev.emit(self.events, ev.Warn, step=self.state.step, cause=cause)
 
