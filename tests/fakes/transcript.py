@@ -139,7 +139,7 @@ def streamed(http: httpx.Client, body: dict[str, Any], meanwhile: Callable[[], N
                 ends.append(text if text == "[DONE]" else unsized(json.loads(text)))
                 continue
             message = json.loads(text)
-            message["meta_info"].pop("cached_tokens_details", None)  # depends on what came before
+            drop_varying(message["meta_info"])
             finish = message["meta_info"]["finish_reason"]
             begun = str(message.get("index")) in indexes
             stage = "last" if finish else "next" if begun else "first"
@@ -151,6 +151,12 @@ def streamed(http: httpx.Client, body: dict[str, Any], meanwhile: Callable[[], N
                 shapes.pop("next", None)  # whether it came this far is a matter of time
     shown = {stage: [json.loads(text) for text in sorted(s)] for stage, s in shapes.items()}
     return found | {"indexes": sorted(indexes), "messages": shown, "ends": ends}
+
+
+def drop_varying(meta_info: dict[str, Any]) -> None:
+    meta_info.pop("cached_tokens_details", None)  # depends on what came before
+    if finish := meta_info["finish_reason"]:
+        finish.pop("ignored_stop", None)  # only in SGLang 1.0, and depends on the tokens drawn
 
 
 def unsized(value: Any) -> Any:
@@ -179,7 +185,7 @@ def compared(name: str, path: str, response: httpx.Response) -> dict[str, Any]:
     if path == "/generate":
         samples = body if isinstance(body, list) else [body]
         for sample in samples:
-            del sample["meta_info"]["cached_tokens_details"]  # depends on what came before
+            drop_varying(sample["meta_info"])
         versions = [s["meta_info"]["weight_versions"] for s in samples]
         return found | {"body": shape(body), "versions": versions}
     return found | {"body": shape(body)}
