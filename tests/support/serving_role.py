@@ -225,7 +225,8 @@ def real_serving(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ServingRo
     """Two real engines that serve a version."""
     # Several tests kill its engines, and one keeps a starting engine stopped.
     limits = {"max_restarts": 19, "engine_start_timeout_s": 300.0}
-    with serving_role(tmp_path_factory.mktemp("serving"), **limits) as role:
+    recovery = {"allowed_stall_s": 300.0}
+    with serving_role(tmp_path_factory.mktemp("serving"), recovery=recovery, **limits) as role:
         role.until(lambda: "starting" not in role.states())
         role.publish(0)
         yield role
