@@ -24,14 +24,16 @@ pytest.importorskip("nixl_cu13", reason="weights over UCX need the extra ucx")
 
 LIMIT_S = 90.0
 PLAN = {"engine-0": ["node1"], "engine-1": ["node1"], "engine-2": ["node2"], "trainer-0": ["node3"]}
-UCX_PORTS = "46000-46999"
+# Above the source ports of other connections, whose replies a rule for these ports would drop too.
+UCX_PORTS = "61000-61999"
 
 
 class Run:
     """Two engines on node1 and one on node2. By default, a version has 25 MB."""
 
     def __init__(self, hosts: RayHosts, width: int = 16384, **weights: object) -> None:
-        self.weights = {"stall_timeout_s": 2.0, "piece_mb": 1, "ucx_devices": "lo", **weights}
+        ucx = {"ucx_devices": "lo", "ucx_port_range": UCX_PORTS}
+        self.weights = {"stall_timeout_s": 2.0, "piece_mb": 1, **ucx, **weights}
         self.hosts, self.folder = hosts, RunFolder(hosts.folder / "run")
         self.model = make_tiny_model(hosts.folder / "model", 0, TinySpec(intermediate_size=width))
         self.folder.path.mkdir()
