@@ -35,7 +35,8 @@ def git_requirement(folder: Path) -> str:
     git = "git -c user.name=Test -c user.email=test@example.com -c commit.gpgsign=false"
     for command in ("init --quiet", "add --all", "commit --quiet --message=Sources"):
         subprocess.run(f"{git} {command}".split(), cwd=copy, check=True)
-    return f"torchtitan_rl_ft[torchft,sglang] @ git+{copy.as_uri()}"
+    url = copy.as_uri().replace("://", "://localhost")  # pip 23.2 refuses a URL without a host
+    return f"torchtitan_rl_ft[torchft,sglang] @ git+{url}"
 
 
 def install_wheel(wheel: Path | str, venv: Path) -> Path:
