@@ -139,7 +139,8 @@ def streamed(http: httpx.Client, body: dict[str, Any], meanwhile: Callable[[], N
                 ends.append(text if text == "[DONE]" else unsized(json.loads(text)))
                 continue
             message = json.loads(text)
-            drop_varying(message["meta_info"])
+            message["meta_info"].pop("cached_tokens_details", None)  # depends on what came before
+            drop_ignored_stop(message["meta_info"])
             finish = message["meta_info"]["finish_reason"]
             begun = str(message.get("index")) in indexes
             stage = "last" if finish else "next" if begun else "first"
@@ -153,8 +154,7 @@ def streamed(http: httpx.Client, body: dict[str, Any], meanwhile: Callable[[], N
     return found | {"indexes": sorted(indexes), "messages": shown, "ends": ends}
 
 
-def drop_varying(meta_info: dict[str, Any]) -> None:
-    meta_info.pop("cached_tokens_details", None)  # depends on what came before
+def drop_ignored_stop(meta_info: dict[str, Any]) -> None:
     if finish := meta_info["finish_reason"]:
         finish.pop("ignored_stop", None)  # only in SGLang 1.0, and depends on the tokens drawn
 
@@ -185,7 +185,8 @@ def compared(name: str, path: str, response: httpx.Response) -> dict[str, Any]:
     if path == "/generate":
         samples = body if isinstance(body, list) else [body]
         for sample in samples:
-            drop_varying(sample["meta_info"])
+            del sample["meta_info"]["cached_tokens_details"]  # depends on what came before
+            drop_ignored_stop(sample["meta_info"])
         versions = [s["meta_info"]["weight_versions"] for s in samples]
         return found | {"body": shape(body), "versions": versions}
     return found | {"body": shape(body)}
