@@ -13,6 +13,7 @@ from http import HTTPStatus
 
 import psutil
 import pytest
+from waiting import until
 
 from torchtitan_rl_ft.base.liveness import stall_limit
 from torchtitan_rl_ft.task.plugins.workers import child, quick_json
@@ -133,8 +134,8 @@ async def test_a_cancelled_call_leaves_no_process_and_no_descriptor(pool):
     pid = await ask(pool)
     with pytest.raises(TimeoutError):
         await asyncio.wait_for(ask(pool, "time.sleep(60)"), 0.05)
-    await asyncio.sleep(0)
-    assert not psutil.pid_exists(pid) and psutil.Process().num_fds() <= before
+    assert not psutil.pid_exists(pid)
+    await until(lambda: psutil.Process().num_fds() <= before)  # asyncio closes sockets later
 
 
 async def test_a_late_or_dead_worker_is_replaced(pool):
