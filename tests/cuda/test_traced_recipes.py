@@ -24,7 +24,7 @@ def test_every_gpu_recipe_has_a_stored_trace_that_meets_the_aims():
 
 
 @pytest.mark.extended
-@pytest.mark.timeout(1200)
+@pytest.mark.timeout(3600)  # a step of Qwen3.5 launches 3.4 million kernels
 @pytest.mark.parametrize(
     "names",
     [pytest.param(IN_CI, marks=pytest.mark.ci), OTHERS, LARGE, WRAPPED],
