@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import signal
 import time
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
@@ -21,6 +22,7 @@ from serving_role import (
     serving_role,
     start_serving,
     tree_of,
+    two_real_engines,
 )
 from tombstone import Tombstone
 
@@ -59,57 +61,63 @@ def running_requests(role: ServingRole) -> int:
     return sum(load["num_running_reqs"] + load["num_waiting_reqs"] for load in loads)
 
 
-def test_a_killed_engine_is_replaced_and_loses_no_request(real_serving: ServingRole) -> None:
-    first, second = real_serving.engines()
-    before = real_serving.status()["version"]
-    drawn = real_serving.status()["drawn_tokens"]
+@pytest.fixture
+def patient(tmp_path: Path) -> Iterator[ServingRole]:
+    """A role that does not take a stopped engine for hung."""
+    with two_real_engines(tmp_path, allowed_stall_s=300.0) as role:
+        yield role
+
+
+def test_a_killed_engine_is_replaced_and_loses_no_request(patient: ServingRole) -> None:
+    first, second = patient.engines()
+    before = patient.status()["version"]
+    drawn = patient.status()["drawn_tokens"]
     victims = tree_of(second["pid"])
     with ThreadPoolExecutor(16) as threads, ExitStack() as held:
         asked = [
-            threads.submit(real_serving.generate, f"kill-{i}", n=4, sampling=LONG)
-            for i in range(16)
+            threads.submit(patient.generate, f"kill-{i}", n=4, sampling=LONG) for i in range(16)
         ]
-        real_serving.until(lambda: real_serving.status()["drawn_tokens"] > drawn)
-        real_serving.until(lambda: real_serving.engines()[1]["in_flight"] > 0)
+        patient.until(lambda: patient.status()["drawn_tokens"] > drawn)
+        patient.until(lambda: patient.engines()[1]["in_flight"] > 0)
         os.kill(second["pid"], signal.SIGKILL)
         killed = time.monotonic()
-        real_serving.until(lambda: real_serving.engines()[1]["state"] != "serving", 5)
+        patient.until(lambda: patient.engines()[1]["state"] != "serving", 5)
         assert time.monotonic() - killed < 1.0
-        real_serving.until(lambda: exits_of(real_serving, second["pid"]) != [], 10)
+        patient.until(lambda: exits_of(patient, second["pid"]) != [], 10)
         tombstone = Tombstone(second["url"])
         # The replacement is held in its start, however long the survivor takes.
-        real_serving.until(lambda: real_serving.engines()[1]["pid"] not in (None, second["pid"]))
-        held.enter_context(faults.stopped(ProcessId.of(real_serving.engines()[1]["pid"])))
+        patient.until(lambda: patient.engines()[1]["pid"] not in (None, second["pid"]))
+        held.enter_context(faults.stopped(ProcessId.of(patient.engines()[1]["pid"])))
         samples = [s for future in asked for s in future.result()]
         assert len(samples) == 64
         assert all(len(s["output_ids"]) == 480 for s in samples)
         # The check at the end of a rollout, versions that are published while the new one boots,
         # and requests.
         began = time.monotonic()
-        checked = real_serving.client.post("/v1/check", {"timeout_s": 5}, deadline_s=10)
+        checked = patient.client.post("/v1/check", {"timeout_s": 5}, deadline_s=10)
         assert time.monotonic() - began < 5.0
         assert checked == {"checked": 1, "retired": []}  # the survivor is all there is
         for step in (7, 8):
-            published = real_serving.publish(step, scale=1 + step / 100, wait="first")
+            published = patient.publish(step, scale=1 + step / 100, wait="first")
             assert published["installed"] == [0]
-            assert {s["engine"] for s in real_serving.generate(f"beside-{step}")} == {"engine-0"}
-        real_serving.client.post("/v1/check", {"timeout_s": 5}, deadline_s=10)
-    version = real_serving.status()["version"]
-    real_serving.until_served(version)
+            assert {s["engine"] for s in patient.generate(f"beside-{step}")} == {"engine-0"}
+        patient.client.post("/v1/check", {"timeout_s": 5}, deadline_s=10)
+    version = patient.status()["version"]
+    patient.until_served(version)
     tombstone.close()
     assert tombstone.visits == []
-    now_first, now_second = real_serving.engines()
+    now_first, now_second = patient.engines()
     assert (now_first["pid"], now_first["url"]) == (first["pid"], first["url"])
     assert now_second["pid"] != second["pid"]
     assert now_second["restarts"] == second["restarts"] + 1
     assert not living(victims)
-    [exit_event] = exits_of(real_serving, second["pid"])
+    [exit_event] = exits_of(patient, second["pid"])
     assert exit_event["data"]["signal"] == signal.SIGKILL
     assert exit_event["data"]["last_lines"]
     # Out of routing; dead, forgotten, started, up, installed at the newest version, proved, only
     # then serving.
     assert version == before + 2
-    life = [e for e in real_serving.events() if e.get("data", {}).get("subject") == "engine-1"]
+    life = [e for e in patient.events() if e.get("data", {}).get("subject") == "engine-1"]
     [*_, last] = [e for e in life[: life.index(exit_event)] if e["kind"] == "transition"]
     assert last["data"]["new"] == "retired"
     life = life[life.index(exit_event) :]
@@ -123,7 +131,7 @@ def test_a_killed_engine_is_replaced_and_loses_no_request(real_serving: ServingR
         ("install", None, version),
         ("transition", "serving", version),
     ]
-    info = real_serving.ask_engine(now_second, "/model_info")
+    info = patient.ask_engine(now_second, "/model_info")
     assert info["weight_version"] == str(version)
 
 

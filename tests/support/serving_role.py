@@ -220,13 +220,17 @@ def serving_role(run: Path, **rollout: Any) -> Iterator[ServingRole]:
         role.client.close()
 
 
-@pytest.fixture(scope="module")
-def real_serving(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ServingRole]:
-    """Two real engines that serve a version."""
-    # Several tests kill its engines, and one keeps a starting engine stopped.
+@contextmanager
+def two_real_engines(run: Path, **recovery: Any) -> Iterator[ServingRole]:
+    """A role whose engines serve a version, and may be killed many times."""
     limits = {"max_restarts": 19, "engine_start_timeout_s": 300.0}
-    recovery = {"allowed_stall_s": 300.0}
-    with serving_role(tmp_path_factory.mktemp("serving"), recovery=recovery, **limits) as role:
+    with serving_role(run, recovery=recovery, **limits) as role:
         role.until(lambda: "starting" not in role.states())
         role.publish(0)
+        yield role
+
+
+@pytest.fixture(scope="module")
+def real_serving(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ServingRole]:
+    with two_real_engines(tmp_path_factory.mktemp("serving")) as role:
         yield role
