@@ -4,8 +4,8 @@ the integration tests of the whole job.
 
     python tests/fakes/run_host.py RUN_FOLDER --steps 8 [--ahead 4] [--seed 0]
 
-While RUN_FOLDER/pause-host exists, nothing is sealed. After the last step, the host answers late
-groups for 5 s, or until RUN_FOLDER/end-host exists.
+While RUN_FOLDER/pause-host exists, nothing is sealed. After the last step and its saves, the host
+answers late groups for 5 s, or until RUN_FOLDER/end-host exists.
 """
 
 from __future__ import annotations
@@ -20,8 +20,10 @@ import numpy as np
 from aiohttp import web
 
 from torchtitan_rl_ft.base.events.log import EventLog
+from torchtitan_rl_ft.base.liveness import clock
 from torchtitan_rl_ft.base.liveness.leases import Leases, replica_name
 from torchtitan_rl_ft.base.liveness.loop_beats import beating
+from torchtitan_rl_ft.base.liveness.phase_file import SAVING
 from torchtitan_rl_ft.base.rpc.server import error_response, make_app, start
 from torchtitan_rl_ft.base.run_folder import RunFolder
 from torchtitan_rl_ft.config.resolve import Resolved
@@ -153,9 +155,10 @@ async def host(run: RunFolder, args: argparse.Namespace) -> None:
         while any(m["alive"] for m in ledger.status()["members"]):
             await asyncio.sleep(0.02)
     else:
-        for _ in range(100):
-            if (run.path / "end-host").exists():
-                break
+        late = clock.Deadline(5.0)
+        while not late.expired() and not (run.path / "end-host").exists():
+            if any(m["alive"] and m["phase"] in SAVING for m in ledger.status()["members"]):
+                late.restart()
             await asyncio.sleep(0.05)
     await runner.cleanup()
     journal.close()
