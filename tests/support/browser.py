@@ -116,6 +116,7 @@ async def tab(devtools: str, url: str) -> AsyncIterator[Tab]:
                 await made.call(f"{domain}.enable")
             await made.look(1280, 900)
             await made.call("Page.navigate", url=url)
+            await made.wait("document.readyState != 'loading'")  # until then, it may have no body
             yield made
         async with http.get(f"{devtools}/json/close/{target['id']}"):
             pass
