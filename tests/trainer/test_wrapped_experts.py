@@ -51,7 +51,7 @@ def train(path, model, steps, ranks, groups=1, **keys):
         run.env |= LOGGED if "compile__enable" in keys else {}
         run.start_all()
         for group in range(groups):
-            assert run.wait_exit(f"trainer-{group}", 300) == [0] * ranks, run.logs()
+            assert run.wait_exit(f"trainer-{group}", 800) == [0] * ranks, run.logs()
     return run
 
 

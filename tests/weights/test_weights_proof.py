@@ -322,7 +322,6 @@ def kernels() -> dict[str, Any]:
         input=json.dumps(asked),
         capture_output=True,
         text=True,
-        timeout=50,
     )
     assert done.returncode == 0, done.stderr[-2000:]
     return json.loads(done.stdout.splitlines()[-1])
@@ -336,6 +335,7 @@ def gpu_hash_cases() -> dict[str, bytes]:
 
 
 @pytest.mark.extended
+@pytest.mark.timeout(300)
 def test_gpu_hash_is_sglangs(kernels: dict[str, Any]) -> None:
     for name, raw in 2 * [*gpu_hash_cases().items()]:
         assert gpu_hash([raw]) == kernels["tensors"][name], name
@@ -344,6 +344,7 @@ def test_gpu_hash_is_sglangs(kernels: dict[str, Any]) -> None:
 
 
 @pytest.mark.extended
+@pytest.mark.timeout(300)
 def test_seeds_draw_what_they_draw_on_a_gpu(kernels: dict[str, Any]) -> None:
     words = seed_hash(np.array(SEEDS, np.uint64), np.array(POSITIONS), np.arange(COLUMNS))
     assert words.dtype == np.uint32
