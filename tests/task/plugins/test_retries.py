@@ -22,6 +22,7 @@ from torchtitan_rl_ft.task.plugins.failures import Failure
 from torchtitan_rl_ft.task.plugins.history import Losses
 from torchtitan_rl_ft.task.plugins.protocols import Prompt
 from torchtitan_rl_ft.task.plugins.retries import (
+    CallsKeepFailing,
     EvaluationWaits,
     Retries,
     TrainingWaits,
@@ -382,3 +383,36 @@ async def test_the_last_call_that_an_outage_has_left_hanging_is_tried_again(tmp_
     assert await last.failed(late, [0], repeatable=repeatable) is Verdict.RETRY
     await asyncio.sleep(300)
     assert await last.failed(late, [0], repeatable=repeatable) is Verdict.UNSCORED
+
+
+def tries_of_a_new_job(folder, control_works=True, **environment):
+    """Their control takes longer than the job may wait."""
+
+    async def slow_repeat(call):
+        await asyncio.sleep(80)
+        return control_works
+
+    control, config = Control(slow_repeat), sections(**environment)
+    control.offer(lambda: "a call")
+    losses = Losses(folder / "history.json", config, batches=0)
+    retries = Retries(TrainingWaits(config.environment, EventList(), losses), "g", Prompt("1>"))
+    return Tries(retries, "code", control)
+
+
+@pytest.mark.parametrize("repeatable", [True, False])
+@on_jumping_clock
+async def test_a_new_job_gives_up_a_rare_failure_after_a_slow_control(tmp_path, repeatable):
+    tries = tries_of_a_new_job(tmp_path)
+    verdict = await tries.failed(Failure("away"), [0], repeatable=repeatable)
+    if repeatable:
+        assert verdict is Verdict.RETRY
+        await asyncio.sleep(30)
+        verdict = await tries.failed(Failure("away"), [0])
+    assert verdict is Verdict.UNSCORED
+
+
+@pytest.mark.parametrize("why", [{"control_works": False}, {"outage_timeout_s": 10}])
+@on_jumping_clock
+async def test_a_failed_control_or_a_short_limit_ends_the_job_instead(tmp_path, why):
+    with pytest.raises(CallsKeepFailing):
+        await tries_of_a_new_job(tmp_path, **why).failed(Failure("away"), [0])

@@ -2,7 +2,7 @@
 
     a call fails --> it has failed in two workers, and the user has set a reward for that: PENALIZED
                  --> it is rare, and has lasted 30 s while a control kept working:          UNSCORED
-                 --> nothing has been scored for too long:                                  job ends
+                 --> it is not rare, and nothing has been scored for too long:              job ends
                  --> otherwise, after a pause:                                              RETRY
 
 Nothing here asks whose fault a failure is, because that cannot be known from outside the user's
@@ -44,7 +44,7 @@ RARE_S = 30.0
 """A sample is given up only after it has failed for this long while its control kept working."""
 
 SHORT_WAIT_S = 60.0
-"""The longest wait of an evaluation, and of a job whose code has not yet scored a batch."""
+"""The limit on waiting of an evaluation, and of a job whose code has not yet scored a batch."""
 
 BRIEF_TRIES = 4
 """An evaluation takes so many failed tries of a call, or three seconds, for a brief failure."""
@@ -284,12 +284,13 @@ class TrainingWaits(Waits):
         self.advanced()
 
     async def gives_up(self, tries: Tries) -> bool:
-        if tries.stays_rare(await self._is_rare(tries)):
+        is_rare = await self._is_rare(tries)
+        if tries.stays_rare(is_rare):
             if not self._losses.is_next(tries.retries.group):
                 return False  # Only the next batch's allowance has been tested.
             self._give_up(tries)
             return True
-        self._limit_wait(tries)
+        self._limit_wait(tries, is_rare)
         return False
 
     async def is_outage(self, tries: Tries) -> bool:
@@ -317,19 +318,22 @@ class TrainingWaits(Waits):
         self.remove(tries)
         self.advanced()
 
-    def _limit_wait(self, tries: Tries) -> None:
-        """Report a long wait, and raise CallsKeepFailing at its limit."""
+    def _limit_wait(self, tries: Tries, is_rare: bool) -> None:
+        """Report a long wait, and raise CallsKeepFailing at its limit. A slow control can use up
+        the limit, so a rare failure is exempt, unless the user has set one below `RARE_S`."""
         limit_s = self.section.outage_timeout_s
         if not self._losses.proven:
             limit_s = min(limit_s, SHORT_WAIT_S)
         stuck_s = self._stuck_for_s()
-        if stuck_s >= limit_s and not self._is_working(stuck_s - limit_s):
+        is_limited = not is_rare or limit_s < RARE_S
+        if is_limited and stuck_s >= limit_s and not self._is_working(stuck_s - limit_s):
             raise CallsKeepFailing(self._why_the_job_ends(tries, limit_s), self._losses.proven)
         is_fault = stuck_s >= FAULT_S and not self._is_working(stuck_s - FAULT_S)
         if is_fault and tries.code not in self._faults:
             self._faults[tries.code] = clock.now() - stuck_s
+            waits = f", and samples wait for up to {limit_s:g} s" if is_limited else ""
             cause = (
-                f"they have failed for {stuck_s:.0f} s, and samples wait for up to {limit_s:g} s. "
+                f"they have failed for {stuck_s:.0f} s{waits}. "
                 f"The last error: {tries.failure.error}"
             )
             self._report(tries.code, ev.Verdict.PERSISTENT, cause)
