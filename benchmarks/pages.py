@@ -33,7 +33,8 @@ HEAD = """\
 # Benchmarks
 
 All figures come from two CPU cores: **nothing here ran on a GPU or on several machines.** Times and
-ratios depend on the processor, so do not compare the figures of different processors."""
+ratios depend on the processor, and a step can take over twice as long on another one with the same
+name. So do not compare the times of different results."""
 
 READING = """\
 Jobs use real TorchTitan, torchft and SGLang, and train a tiny model unless their section names

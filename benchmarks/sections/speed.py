@@ -83,7 +83,7 @@ def versus_trl(r: Result) -> list[str]:
         rank 16 in the layout of one GPU: our one trainer takes turns with one engine, and TRL has
         one rank.""",
         markdown_table(head, rows),
-        f"""Each side ran once. A ratio of speeds can differ by a third between runs on the same
+        f"""Each side ran once. A ratio of speeds can differ by two fifths between runs on the same
         kind of processor. {products} {start}""",
         *_parts_of_a_step(r),
         """**These ratios do not predict a GPU's.** We compute a prompt once per group and TRL once
