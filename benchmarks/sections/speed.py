@@ -65,7 +65,7 @@ def versus_trl(r: Result) -> list[str]:
         lengths = f"**The two sides did unequal work in `{'`, `'.join(unequal)}`.**"
     longer_s = [figures.start_s(ours) - figures.start_s(trl) for ours, trl in both.values()]
     start = f"""A start lasts from the launch to the end of the first step, minus a usual step. A
-        fast or slow first step therefore shifts it by a few seconds. Over the loads, ours takes
+        fast or slow first step therefore shifts it. Over the loads, ours takes
         {mean_of(longer_s, ".0f")} s longer than TRL's."""
     if imports_s := f.get("import_s"):
         start += f" Importing SGLang alone takes {fmean(imports_s):.0f} s."
