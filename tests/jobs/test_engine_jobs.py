@@ -70,7 +70,7 @@ def test_each_token_of_a_full_context_records_the_version_that_drew_it(tmp_path,
     prompt, length, norm = [3, 4, 5, 6], 508, "model.norm.weight"  # the model has 512 positions
     limits = {"max_prompt_tokens": len(prompt), "max_response_tokens": length}
     with serving_role(tmp_path / "run", engines=1, pause_mode=mode, **limits) as role:
-        role.until(lambda: "starting" not in role.states())
+        role.until_started()
         weight = load_file(role.model / "model.safetensors")[norm]
 
         def publish(step: int) -> None:

@@ -70,7 +70,7 @@ def test_logprobs_stay_the_same_when_an_answer_continues_alone(tmp_path, monkeyp
             sampling = {"max_new_tokens": 20 - len(given), "ignore_eos": True, "top_k": 1}
             return role.generate(name, input_ids=prompt + given, n=n, sampling=sampling)[-1]
 
-        role.until(lambda: "starting" not in role.states(), 200)
+        role.until_started(200)
         assert role.publish(1)["installed"] == [0]
         whole = greedy("whole", [], n=7)
         continued = greedy("continued", whole["output_ids"][:9], n=1)

@@ -113,7 +113,7 @@ def test_an_engine_equals_transformers_whatever_its_batch_and_earlier_weights(
     if colocated := variant in COLOCATED and make is released:
         options["placement"] = "colocated"
     with serving_role.serving_role(tmp_path, model=model, engines=1, **options) as role:
-        role.until(lambda: "starting" not in role.states(), 200)
+        role.until_started(200)
         assert not role.events("fault"), role.log()
         install(role, 0, first)
         unused = checksums(role)
@@ -150,7 +150,7 @@ def test_a_scheduler_that_is_spawned_as_on_a_gpu_refolds_gemmas_router(tmp_path)
     program.chmod(0o755)
     options = {"engines": 1, "max_restarts": 0, "engine_python": str(program)}
     with serving_role.serving_role(tmp_path, model=model, **options) as role:
-        role.until(lambda: "starting" not in role.states(), 200)
+        role.until_started(200)
         for step, noise in enumerate((0.0, 0.05)):
             install(role, step, version := version_of(model, tmp_path / f"noise-{noise}", noise))
             assert_equal_to_transformers(generate(role, f"v{step}", PROMPT, 8, [1, 2]), version)

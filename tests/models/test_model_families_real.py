@@ -74,7 +74,7 @@ def test_a_real_engine_agrees_with_the_trainer(trained, tmp_path, monkeypatch):
     path, prompt = trained.run.path, [3 + i * i % 13 for i in range(40)]
     monkeypatch.setattr(serving_role, "tiny_model", lambda _: path / "initial")
     with serving_role.serving_role(tmp_path, engines=1) as role:
-        role.until(lambda: "starting" not in role.states(), 200)
+        role.until_started(200)
         role.model = path / "out"
         assert role.publish(2)["installed"] == [0]
         assert [event["data"]["proof"] for event in role.events("publish")] == ["exact"]

@@ -70,7 +70,7 @@ def keep_one_engine(role):
 
 
 def start(role):
-    role.until(lambda: "starting" not in role.states(), 200)
+    role.until_started(200)
     role.publish(0)
 
 

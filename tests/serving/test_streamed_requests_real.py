@@ -37,7 +37,7 @@ def real_serving(tmp_path_factory):
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("EQUAL_SHARES", "1")
         with serving_role(tmp_path_factory.mktemp("serving")) as role:
-            role.until(lambda: "starting" not in role.states())
+            role.until_started()
             role.publish(0)
             yield role
 

@@ -125,6 +125,14 @@ class ServingRole:
             time.sleep(0.05)
         return time.monotonic() - start
 
+    def started(self) -> bool:
+        """Whether each slot has ended a start. Before its first one, it shows as retired."""
+        engines = self.engines()
+        return all(e["state"] != "starting" and e["reason"] != "not started yet" for e in engines)
+
+    def until_started(self, timeout_s: float = 120.0) -> float:
+        return self.until(self.started, timeout_s)
+
     def until_served(self, version: int, timeout_s: float = 120.0) -> float:
         def served() -> bool:
             return all(e["state"] == "serving" and e["version"] == version for e in self.engines())
@@ -225,7 +233,7 @@ def two_real_engines(run: Path, **recovery: Any) -> Iterator[ServingRole]:
     """A role whose engines serve a version, and may be killed many times."""
     limits = {"max_restarts": 19, "engine_start_timeout_s": 300.0}
     with serving_role(run, recovery=recovery, **limits) as role:
-        role.until(lambda: "starting" not in role.states())
+        role.until_started()
         role.publish(0)
         yield role
 

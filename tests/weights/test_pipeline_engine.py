@@ -25,7 +25,7 @@ def test_the_checksums_of_a_pipeline_parallel_engine_cover_every_stage(
     python.write_text(f'#!/bin/sh\nexec {sys.executable} {FAKES / "cpu_pipeline.py"} "$@"\n')
     python.chmod(0o755)
     with serving_role(tmp_path, engine_python=str(python), **engine) as role:
-        role.until(lambda: "starting" not in role.states(), 90)
+        role.until_started(90)
         assert not role.events("fault"), role.events("fault")
 
         def checksums() -> list[dict[str, str]]:

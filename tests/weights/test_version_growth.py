@@ -93,7 +93,7 @@ def test_thirty_deaths_and_not_one_version_back(tmp_path: Path) -> None:
     rnd = random.Random(7)
     actions = rnd.sample(ACTIONS, len(ACTIONS))
     with serving_in(tmp_path, engines=3) as serving:
-        serving.role.until(lambda: "starting" not in serving.role.states())
+        serving.role.until_started()
         step, published = 0, [serving.role.publish(0)["version"]]
         for action in actions:
             if action == "engine" and (victim := serving.process(rnd.randrange(3))) is not None:
@@ -109,7 +109,7 @@ def test_thirty_deaths_and_not_one_version_back(tmp_path: Path) -> None:
                 published.append(version)
             serving.look()
             time.sleep(rnd.choice([0.0, 0.1, 0.3]))
-        serving.role.until(lambda: "starting" not in serving.role.states())
+        serving.role.until_started()
         last = publish(serving.role, step + 1)
         assert last == max(published) + 1
         serving.role.until_served(last)
@@ -134,7 +134,7 @@ def test_numbers_go_on_above_what_engines_hold_when_their_file_is_lost(tmp_path:
     """Engines at {2, 3} and one without a number: the next version is 4."""
     with serving_in(tmp_path, engines=3) as serving:
         role = serving.role
-        role.until(lambda: "starting" not in role.states())
+        role.until_started()
         assert role.publish(0)["version"] == 1
         assert role.publish(1, scale=1.1)["version"] == 2
         fault(role, 0, sync_s=30)
@@ -159,7 +159,7 @@ def test_a_new_trainer_reaches_every_engine_that_survived(tmp_path: Path) -> Non
     """The serving role was replaced twice meanwhile, once before it had looked at its engines:
     all of them still owe a proof, which they give once."""
     with serving_in(tmp_path) as serving:
-        serving.role.until(lambda: "starting" not in serving.role.states())
+        serving.role.until_started()
         assert serving.role.publish(0)["version"] == 1
         before = [serving.process(slot) for slot in (0, 1)]
         for _ in range(2):

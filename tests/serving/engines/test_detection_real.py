@@ -33,7 +33,7 @@ def role(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ServingRole]:
         health_check_timeout=TIMEOUT_S,
         install_timeout_s=30.0,
     ) as role:
-        role.until(lambda: "starting" not in role.states())
+        role.until_started()
         role.publish(0)
         yield role
 

@@ -26,7 +26,7 @@ def role(tmp_path_factory):
     groups = [{"name": r, "role": r, "engine_args": arguments} for r in ("prefill", "decode")]
     run = tmp_path_factory.mktemp("pair")
     with serving_role(run, groups=[*groups, {"name": "regular"}]) as role:
-        role.until(lambda: "starting" not in role.states() or role.events("exit"))
+        role.until(lambda: role.started() or role.events("exit"))
         assert role.events("exit") == []
         role.publish(0)
         yield role

@@ -57,7 +57,7 @@ def rounds(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Rounds]:
     run.weights["holders"] = 2
     try:
         role = run.start(engines=2)
-        role.until(lambda: "starting" not in role.states(), START_LIMIT_S)
+        role.until_started(START_LIMIT_S)
         run.publish(role, 0)
         yield Rounds(run, role)
     finally:
