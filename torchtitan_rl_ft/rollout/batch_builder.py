@@ -65,7 +65,7 @@ class BatchBuilder:
         self.rules = schedule.Rules(
             rl.mode, rl.start_fraction, rl.max_policy_age, groups, total_steps
         )
-        colocated = rollout if rollout.placement == "colocated" else None
+        colocated = rollout if rollout.takes_turns else None
         self.engine_check = EngineCheck(
             context.serving,
             context.events,

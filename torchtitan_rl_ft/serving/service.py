@@ -50,8 +50,8 @@ from torchtitan_rl_ft.weights.installer import Installer
 from torchtitan_rl_ft.weights.transports.disk import DiskTransport
 
 
-class NotColocated(RouteRefusal):
-    """The engines share no devices with the trainer, so they have no memory to free."""
+class NoTurns(RouteRefusal):
+    """The engines do not take turns with a trainer, so they have no memory to free."""
 
 
 class ServingService:
@@ -98,7 +98,7 @@ class ServingService:
             process_launcher=launcher or LocalLauncher(),
         )
         self.pool = EnginePool(self._shared)
-        self._colocation = Colocation(self._shared) if rollout.placement == "colocated" else None
+        self._colocation = Colocation(self._shared) if rollout.takes_turns else None
         self._scaling = Scaling(self.pool, self._shared, self._records.path.with_name(SCALE_FILE))
         self._lent_slots = LentSlots(self._records.path.with_name(LENT_SLOTS_FILE))
         self.lending = Lending(self.pool.slots, self._shared, self._lent_slots)
@@ -168,10 +168,11 @@ class ServingService:
     async def release(
         self, timeout_s: float, wait_s: float | None = None, claim: str = ""
     ) -> list[int] | None:
-        """See `Colocation.release`. Raises NotColocated, ReleaseFailed."""
+        """See `Colocation.release`. Raises NoTurns, ReleaseFailed."""
         if self._colocation is None:
-            raise NotColocated(
-                'engines share no devices with the trainer: rollout.placement is "separate"'
+            raise NoTurns(
+                'engines free their memory only with rollout.placement = "colocated" and '
+                "rollout.offload"
             )
         return await self._colocation.release(timeout_s, wait_s, claim)
 

@@ -135,7 +135,9 @@ def build_loop(
         is_recalled=lambda: rank.link.ask(heartbeat.recalled.is_set),
         max_norm=config.training.max_norm if rank.link.alone else None,
         skip_zero_gradient=config.rl.skip_zero_gradient,
-        keeps_gradients=not (_colocated(config) or outer or config.rl.updates_per_batch > 1),
+        keeps_gradients=not (
+            config.rollout.takes_turns or outer or config.rl.updates_per_batch > 1
+        ),
         # A GPU may lack room for the copy.
         one_of_two=config.loss.on_policy
         and config.fault_tolerance.replica_groups == 2
@@ -200,16 +202,12 @@ def join(config: TrainerConfig, loop: Loop, rank: Rank, secret: str) -> None:
     )
     device = loop.attempt.parameters[0].device  # the host, with CPU offload
     group.join(loop.learner, device, secret, state.step, state.batches_committed, hooks)
-    # A colocated group's state is off its device while it waits.
-    if group.idle_heal is not None and not _colocated(config):
+    # A group that takes turns has its state off its device while it waits.
+    if group.idle_heal is not None and not config.rollout.takes_turns:
         addresses = rank.link.gather(group.idle_heal.transport.metadata())
         rank.quick_client.state_addresses = tuple(addresses)
     if rank.link.is_leader:
         loop.phases.heartbeat.start(state.version, loop.phases.phase)
-
-
-def _colocated(config: TrainerConfig) -> bool:
-    return config.rollout.placement == "colocated"
 
 
 def _numeric_guards(

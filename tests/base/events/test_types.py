@@ -21,7 +21,7 @@ from torchtitan_rl_ft.journal import drop_kinds
 PACKAGE = Path(torchtitan_rl_ft.__file__).parent
 
 OPTIONAL = {
-    Kind.RUN: {"ranks", "standby_ranks", "exit_code"},
+    Kind.RUN: {"ranks", "standby_ranks", "colocated", "exit_code"},
     Kind.PARK: {"delay_s", "waits_for_node", "blocked"},
     Kind.PROMOTE: {"standby", "replaces"},
     Kind.FAULT: {"limit_s", "parts", "verdict", "lost_s"},

@@ -26,7 +26,7 @@ from torchtitan_rl_ft.config.sections import EngineGroup, RolloutSection  # noqa
 from torchtitan_rl_ft.models.tiny import make_tiny_model  # noqa: E402
 from torchtitan_rl_ft.serving.engines.launch import SGLangCommands  # noqa: E402
 from torchtitan_rl_ft.serving.engines.memory import ReleaseFailed  # noqa: E402
-from torchtitan_rl_ft.serving.service import NotColocated  # noqa: E402
+from torchtitan_rl_ft.serving.service import NoTurns  # noqa: E402
 
 pytestmark = [pytest.mark.extended, pytest.mark.alone, pytest.mark.light]
 
@@ -269,7 +269,7 @@ async def test_engines_with_devices_of_their_own_keep_their_memory(
     tmp_path: Path, model: Path
 ) -> None:
     async with open_pool(tmp_path, model, engines=1) as pool:
-        with pytest.raises(NotColocated, match="rollout.placement"):
+        with pytest.raises(NoTurns, match="rollout.placement"):
             await pool.service.release(1.0)
 
 

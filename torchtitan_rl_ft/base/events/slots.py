@@ -146,7 +146,7 @@ class Slots:
                 slot.stop(at_s)
             case ev.Spawn() | ev.Restart():
                 slot.until_s = None
-            case ev.Memory():
+            case ev.Memory():  # the only sign in logs whose start does not say so
                 self.colocated = True
             case ev.Transition():
                 slot.enter(event.new, at_s)
@@ -185,7 +185,7 @@ class Slots:
     def _add_to_job(self, event: ev.TypedEvent) -> None:
         match event:
             case ev.Run() if event.ranks:
-                self._ranks, self.colocated = dict(event.ranks), False
+                self._ranks, self.colocated = dict(event.ranks), event.colocated
             case ev.Issue():
                 self._issued_s.update(dict.fromkeys(event.group_ids, event.mono_s))
             case ev.Accept():

@@ -74,6 +74,7 @@ class Run(TypedEvent, frozen=True):
 
     ranks: Mapping[str, float] = {}  # by role, and by name for an engine of another size
     standby_ranks: float = 0.0  # devices that spare groups and standby engines hold
+    colocated: bool = False  # trainers use the engines' devices
     exit_code: int | None = None
     roles: Names[Info[list[str]]] = None
 

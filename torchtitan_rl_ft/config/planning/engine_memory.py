@@ -10,7 +10,9 @@ from torchtitan_rl_ft.config.planning.engine_options import (
     GIB,
     GPU_CONTEXT,
     GPU_WORKSPACE,
+    HUGE_GPU,
     STATES,
+    TOKENS,
     EngineOptions,
     cpu_arguments,
 )
@@ -30,7 +32,8 @@ CPU_STATES = 64
 @dataclass(frozen=True, kw_only=True)
 class EngineMemory(Memory):
     """`device` is the least that works: the cache holds one sample of the greatest length. An
-    engine enlarges the cache until it and the weights fill `static_fraction` of the GPU.
+    engine enlarges the cache until it and the weights fill `static_fraction` of the GPU. A resident
+    engine does not grow, and `device` is all that it holds.
 
     Tokens and requests are those of one attention group, which most engines have only one of."""
 
@@ -45,7 +48,7 @@ class EngineMemory(Memory):
 
     def cache_tokens(self, gpu_bytes: int) -> int:
         room = self._room(gpu_bytes) - self._state_room(gpu_bytes)
-        limit = self.options.number("--max-total-tokens", math.inf)
+        limit = self.options.number(TOKENS, math.inf)
         return int(min(limit, max(0, room / self.token_bytes)))
 
     def cached_samples(self, gpu_bytes: int, context: float) -> float:
@@ -65,6 +68,9 @@ class EngineMemory(Memory):
 
     def holds_a_sample(self, gpu_bytes: int) -> bool:
         """Also if it starts after a colocated trainer, and so finds less memory."""
+        if self.options.resident:
+            longest = self.options.longest_sample
+            return self.cache_tokens(gpu_bytes) >= longest and self.most_requests(gpu_bytes) >= 1
         lost = self.static_fraction(gpu_bytes) * self.options.neighbor_bytes
         if not self.options.fixed_states(gpu_bytes):
             lost /= 1 + self.options.state_ratio(gpu_bytes)
@@ -100,14 +106,34 @@ def engine(job: Resolved, group: EngineGroup, model: ModelSize, *, on_gpu: bool)
     if model.tower and (tokens := image_tokens(job, model)):
         image["image"] = model.tower.activation_bytes(tokens, options.item_bytes)
     if not on_gpu:
-        cache = options.token_bytes * options.number("--max-total-tokens", 0)
+        cache = options.token_bytes * options.number(TOKENS, 0)
         cache += options.state_bytes * options.number(STATES, CPU_STATES)
         each = {"process": CPU_ENGINE_PROCESS, "weights": weights, "KV cache": int(cache)} | image
         return EngineMemory(host={name: ranks * n for name, n in each.items()}, options=options)
+    host = {"processes": (1 + ranks) * GPU_PROCESS}
+    if options.resident:
+        return EngineMemory({"weights": weights} | _resident(options, model), host, options=options)
     device = {"weights": weights, "KV cache": options.token_bytes * rollout.longest_sample} | image
     if options.state_bytes:
         device["recurrent states"] = options.states_per_request(0) * options.state_bytes
-    host = {"processes": (1 + ranks) * GPU_PROCESS}
-    if rollout.placement == "colocated" and group.role == "frozen":
+    if rollout.takes_turns and group.role == "frozen":
         host["offloaded weights"] = ranks * weights
     return EngineMemory(device | {"runtime": GPU_CONTEXT + GPU_WORKSPACE}, host, options=options)
+
+
+def _resident(options: EngineOptions, model: ModelSize) -> dict[str, int]:
+    """What a resident engine holds besides its weights, on a GPU of any size."""
+    buffers, requests = options.buffers(HUGE_GPU), int(options.running_requests(HUGE_GPU))
+    assert buffers is not None
+    found = {"KV cache": int(options.token_bytes * options.number(TOKENS, 0))}
+    if states := options.fixed_states(HUGE_GPU):
+        found["recurrent states"] = int(states + 1) * options.state_bytes
+    found["buffers"] = buffers.with_weights + buffers.peak(
+        slots=requests,
+        requests=requests,
+        chunk=options.prefill_chunk(HUGE_GPU),
+        prefill_graphs=True,
+    )
+    # An update and its checksums stage one tensor at a time.
+    found["loading"] = model.vocab_size * model.dim * options.item_bytes
+    return found | {"runtime": GPU_CONTEXT + options.allowance(HUGE_GPU)}

@@ -65,10 +65,18 @@ EVICTION_TOKENS = 128
 SMALL_GPU, LARGE_GPU, HUGE_GPU = 20 * GIB, 60 * GIB, 160 * GIB
 """The sizes at which SGLang doubles its prefill chunk (srt/arg_groups/memory_hook.py)."""
 
+RESIDENT_FRACTION = 0.98
+"""SGLang holds back the rest of the memory that was free at its start. A trainer may have allocated
+since, so only a high fraction leaves the size of the cache to the limit on tokens."""
+
+LEAST_TOKENS = 32768
+"""A resident engine's smallest cache, for requests that are no samples, such as a judge's."""
+
 RELEASE_GRAPHS_ENV = "SGLANG_MEMORY_SAVER_CUDA_GRAPH"
 STATIC_FRACTION = "--mem-fraction-static"
 GRAPH_BATCH = "--cuda-graph-max-bs-decode"
 RUNNING = "--max-running-requests"
+TOKENS = "--max-total-tokens"
 STATE_RATIO = "--mamba-full-memory-ratio"
 STATES = "--max-mamba-cache-size"
 WINDOW_RATIO = "--swa-full-tokens-ratio"
@@ -130,6 +138,10 @@ def item_bytes(dtype: str | None) -> int:
     return 4 if dtype in ("float32", "float") else 2
 
 
+def _graph_batch_for(requests: float) -> int:
+    return next((size for size in GRAPH_BATCHES if size >= requests), GRAPH_BATCHES[-1])
+
+
 _CACHE_ITEM_BYTES = {"fp8_e4m3": 1, "fp8_e5m2": 1, "bf16": 2, "bfloat16": 2}
 """By `--kv-cache-dtype`. Formats with a scale for each block are counted as the model's type."""
 
@@ -138,7 +150,7 @@ def cpu_arguments(rollout: RolloutSection, group: EngineGroup) -> list[str]:
     """What precedes the user's arguments on a CPU. The KV cache holds any two samples."""
     found = list(sglang_cpu.ARGUMENTS)
     if takes_versions(group) and 2 * rollout.longest_sample > sglang_cpu.CACHE_TOKENS:
-        found.append(f"--max-total-tokens={2 * rollout.longest_sample}")
+        found.append(f"{TOKENS}={2 * rollout.longest_sample}")
     return found
 
 
@@ -164,8 +176,9 @@ class EngineOptions:
         words = [*base, *rollout.engine_args, *group.engine_args]
         self._rollout, self._group, self._model, self._load = rollout, group, model, load
         self._given = SGLangArguments.if_readable(words) or SGLangArguments([])
-        self._colocated = rollout.placement == "colocated"
-        self.neighbor_bytes = IDLE_TRAINER if self._colocated else 0
+        self._takes_turns = rollout.takes_turns
+        self.neighbor_bytes = IDLE_TRAINER if self._takes_turns else 0
+        self.longest_sample = rollout.longest_sample
         self.seeded = self._has(*_SEEDED)
         self._needs_prefix_cache = needs_prefix_cache
         self._on_gpu = self._given.value("--device") != "cpu"
@@ -182,9 +195,13 @@ class EngineOptions:
         repeated = sharding.repeated_parameters(model) if model else 0
         self.weight_bytes = (parameters // sharding.shards + repeated) * self.item_bytes
         """On each GPU, if the engine loads all of the files."""
+        self.resident = rollout.is_resident and self._on_gpu
+        self._limits = self._resident_limits() if self.resident else []
+        if self._limits:  # all else follows from them as from the user's
+            self._given = SGLangArguments.if_readable([*self._limits, *words]) or self._given
 
     def arguments(self, gpu_bytes: int) -> list[str]:
-        found = []
+        found = list(self._limits)
         if self.sharding.head_per_group and not self._has(HEAD_PER_GROUP):
             found.append(HEAD_PER_GROUP)
         # The trainer's head is in float32 too, but SGLang has no batch-invariant kernel for it.
@@ -238,9 +255,42 @@ class EngineOptions:
     @property
     def _share(self) -> float:
         """One engine's part of the load after another engine is lost."""
+        return self._load / max(1, self._engines - 1)
+
+    @property
+    def _engines(self) -> int:
+        """Those that divide the load."""
         peers = engine_groups(self._rollout) if takes_versions(self._group) else [self._group]
-        engines = sum(group.engines for group in peers if group.role == self._group.role)
-        return self._load / max(1, engines - 1)
+        return max(1, sum(group.engines for group in peers if group.role == self._group.role))
+
+    # Beside a trainer ---------------------------------------------------------------------
+
+    def _resident_limits(self) -> list[str]:
+        """The options that give a resident engine the same size whatever memory is free at its
+        start: a cache for its part of the load, with every sample at the greatest length."""
+        rollout, groups = self._rollout, self.sharding.attention_groups
+        share = math.ceil(self._load / self._engines / groups)
+        batch = _graph_batch_for(share)
+        running = max(
+            1, int(self.number(RUNNING, batch * groups * self.sharding.pipeline) / groups)
+        )
+        tokens = min(share, running) * (rollout.max_prompt_tokens + rollout.max_response_tokens)
+        limits = {
+            STATIC_FRACTION: RESIDENT_FRACTION,
+            TOKENS: max(LEAST_TOKENS, tokens + rollout.longest_sample),
+            RUNNING: running * groups,
+        }
+        if not self._has(*_OWN_GRAPHS):
+            limits[GRAPH_BATCH] = min(batch, running)
+        flags = []
+        if self.state_bytes:
+            # The prefix cache takes five times the states, so it stays only where it is asked for.
+            wanted = self._needs_prefix_cache or self._has(*_WITH_PREFIX_CACHE)
+            if not (wanted or self._lacks_prefix_cache):
+                flags.append(NO_PREFIX_CACHE)
+            each = self._states_each(wanted and not self._lacks_prefix_cache)
+            limits[STATES] = min(max(1, share), running) * groups * each
+        return flags + [f"{name}={value}" for name, value in limits.items() if not self._has(name)]
 
     # The cache ----------------------------------------------------------------------------
 
@@ -336,7 +386,7 @@ class EngineOptions:
             reserve += self._prefill_graph_bytes - PREFILL_GRAPH_BYTES
         if gpu_bytes >= LARGE_GPU:
             reserve = max(reserve, 10 * GIB)
-        elif gpu_bytes < SMALL_GPU and self._colocated:  # larger reserves cover the idle trainer
+        elif gpu_bytes < SMALL_GPU and self._takes_turns:  # larger reserves cover the idle trainer
             reserve += GPU_CONTEXT
         return self.number(STATIC_FRACTION, max(0.1, round(1 - reserve / gpu_bytes, 3)))
 
@@ -440,9 +490,9 @@ class EngineOptions:
         share = self._share
         if gpu_bytes >= LARGE_GPU:  # SGLang's default there, which a later job may need
             share = max(share, 256)
-        batch = next((size for size in GRAPH_BATCHES if size >= share), GRAPH_BATCHES[-1])
+        batch = _graph_batch_for(share)
         spare = (1 - self._usual_fraction(gpu_bytes)) * gpu_bytes - GPU_WORKSPACE
-        spare -= self._colocated * GPU_CONTEXT
+        spare -= self._takes_turns * GPU_CONTEXT
         fitting = max(0, spare / 2 / (GRAPH_BYTES + self._logit_bytes)) // 8 * 8
         return int(self.number(GRAPH_BATCH, min(batch, fitting, self._batch_limit(gpu_bytes))))
 
@@ -454,7 +504,7 @@ class EngineOptions:
     @property
     def releases_graphs(self) -> bool:
         """Whether a colocated engine frees its graphs for the trainer's turn."""
-        if not self._colocated:
+        if not self._takes_turns:
             return False
         if (chosen := os.environ.get(RELEASE_GRAPHS_ENV)) is not None:
             return chosen.lower() in ("true", "1")

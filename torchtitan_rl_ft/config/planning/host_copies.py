@@ -28,7 +28,7 @@ class CopyUses:
         return cls(
             restarts=alone and keys.recovery.memory_snapshot,
             saves=job.get("checkpoint.enable") and job.get("checkpoint.async_mode") == "async",
-            steps=keys.rollout.placement == "colocated" or keys.rl.updates_per_batch > 1,
+            steps=keys.rollout.takes_turns or keys.rl.updates_per_batch > 1,
         )
 
     @property

@@ -219,8 +219,12 @@ class RolloutSection:
     engines."""
 
     placement: Literal["separate", "colocated"] = "separate"
-    """separate: trainers and engines have their own devices. colocated: they take turns on the
-    same devices, and each side frees its memory for the other (docs/reference/colocation.md)."""
+    """separate: trainers and engines have their own devices. colocated: they share devices, and
+    compute in turn (docs/reference/colocation.md)."""
+
+    offload: Annotated[bool, Unused(when("rollout.placement", "separate"))] = True
+    """Colocated trainers and engines free their memory for each other in every step. False: both
+    stay on the GPU, which is faster. job.layout = "auto" chooses that where both fit."""
 
     stream_interval_tokens: PositiveInt = 32
     """Tokens between an engine's updates on a running request, and so the most that a sample loses
@@ -306,6 +310,16 @@ class RolloutSection:
     journal: bool = True
     """Store every accepted sample on disk before it is trained on, so that faults lose no samples
     (docs/internals/journal.md)."""
+
+    @property
+    def takes_turns(self) -> bool:
+        """Whether only one side, the trainers or the engines, holds device memory at a time."""
+        return self.placement == "colocated" and self.offload
+
+    @property
+    def is_resident(self) -> bool:
+        """Whether trainers and engines hold memory on the same devices at the same time."""
+        return self.placement == "colocated" and not self.offload
 
     @property
     def stop_strings(self) -> list[str]:

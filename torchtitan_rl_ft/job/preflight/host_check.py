@@ -61,9 +61,9 @@ def gpu_report(sections: Sections, offered: int | None = None) -> CheckReport:
     has_engines = plan.count("engine") > 0
     trial, warning = Trial(), None
     if plan.trains and (python or not has_engines):
-        trial = _probe(sys.executable, colocated=False)
+        trial = _probe(sys.executable, takes_turns=False)
     if has_engines and not trial.problem:
-        trial = _probe(python or sys.executable, colocated=plan.colocated)
+        trial = _probe(python or sys.executable, takes_turns=plan.sections.rollout.takes_turns)
         if python and trial.problem:
             text = f"with rollout.engine_python = {python!r}, {trial.problem}"
             trial = trial._replace(problem=like(trial.problem, text))
@@ -84,7 +84,7 @@ def engine_host_problem(python: str) -> str | None:
     if not visible_gpus():
         sign = missing_gpus()
         return sign and f'no GPU is visible, because {sign}; CUDA_VISIBLE_DEVICES="" uses the CPU'
-    trial = _probe(python or sys.executable, colocated=False)
+    trial = _probe(python or sys.executable, takes_turns=False)
     if old := [name for name, _ in filter(old_gpus.is_old, trial.models)]:
         return f"SGLang's kernels do not run on the {old[0]}: hide it with CUDA_VISIBLE_DEVICES"
     return trial.problem or environment.host_problem(python)
@@ -99,12 +99,12 @@ class Trial(NamedTuple):
     models: Sequence[old_gpus.Model] = ()
 
 
-def _probe(python: str, *, colocated: bool) -> Trial:
+def _probe(python: str, *, takes_turns: bool) -> Trial:
     """A broken driver may hang or crash the child. Python's own errors are the installation's."""
     command = [python, str(environment.PROGRAMS / "cuda_probe.py"), str(len(visible_gpus()))]
     try:
-        env = os.environ | (environment.cuda_runtime(python) if colocated else {})
-        done = run_briefly(command + ["--memory-saver"] * colocated, PROBE_TIMEOUT_S, env)
+        env = os.environ | (environment.cuda_runtime(python) if takes_turns else {})
+        done = run_briefly(command + ["--memory-saver"] * takes_turns, PROBE_TIMEOUT_S, env)
     except (OSError, subprocess.TimeoutExpired) as e:
         failure = str(e)
         may_pass = not isinstance(e, FileNotFoundError | PermissionError)
@@ -131,7 +131,7 @@ def old_gpu_problem(sections: Sections, offered: int | None = None) -> str | Non
         return None
     if all(is_identified(gpu) and gpu.uuid in capabilities for gpu in gpus):
         return old_gpus.problem([(g.name, capabilities[g.uuid]) for g in gpus], sections, offered)
-    return old_gpus.problem(_probe(sys.executable, colocated=False).models, sections, offered)
+    return old_gpus.problem(_probe(sys.executable, takes_turns=False).models, sections, offered)
 
 
 def missing_gpus() -> str | None:

@@ -173,9 +173,16 @@ def run_job(
         folder.register(NAME, "", start_number)
         phase = "start" if start is start_state.JobStart.FRESH else start.value
         plan, roles = JobPlan.of(resolved.sections), [s.name for s in specs]
-        ranks, held = plan.ettr_ranks, plan.standby_ranks
         storage.write_earlier_events()
-        ev.emit(events, ev.Run, phase=phase, roles=roles, ranks=ranks, standby_ranks=held)
+        ev.emit(
+            events,
+            ev.Run,
+            phase=phase,
+            roles=roles,
+            ranks=plan.ettr_ranks,
+            standby_ranks=plan.standby_ranks,
+            colocated=plan.colocated,
+        )
         caller.report(started=True)
         with storage.watching(events):
             warnings.record(events)

@@ -66,22 +66,22 @@ class EngineHost:
 
 
 async def hosts_of(
-    places: Sequence[Place], folder: RunFolder, slot: int, python: str, colocated: bool = False
+    places: Sequence[Place], folder: RunFolder, slot: int, python: str, takes_turns: bool = False
 ) -> dict[str, EngineHost]:
     """Prepare the host of each place, and return them by node. Raises OSError."""
     hosts = {}
     for node, place in {place.node: place for place in places}.items():
         # The run folder of a cluster is shared storage, which is no place for sockets.
         scratch = None if node else folder.path / "serving" / f"engine-{slot}"
-        hosts[node] = await place.call(prepare_host, place.address, scratch, python, colocated)
+        hosts[node] = await place.call(prepare_host, place.address, scratch, python, takes_turns)
     return hosts
 
 
-def prepare_host(address: str, scratch: Path | None, python: str, colocated: bool) -> EngineHost:
+def prepare_host(address: str, scratch: Path | None, python: str, takes_turns: bool) -> EngineHost:
     """`python` is `rollout.engine_python`. Raises OSError."""
     if problem := host_problem(python):
         raise OSError(f"on {socket.gethostname()}, {problem}")
-    variables = _variables(address, python, colocated)
+    variables = _variables(address, python, takes_turns)
     scratch = make_scratch(scratch)
     variables["TMPDIR"] = str(scratch)
     gpu_bytes = min((gpu.memory_bytes or 0 for gpu in visible_gpus()), default=0)
@@ -89,16 +89,18 @@ def prepare_host(address: str, scratch: Path | None, python: str, colocated: boo
     return EngineHost(variables, scratch, _interface(address), PROGRAMS, gpu_bytes, nccl_interface)
 
 
-def preview_host(colocated: bool) -> EngineHost:
+def preview_host(takes_turns: bool) -> EngineHost:
     """This host as a local engine on a CPU will find it, without a scratch folder."""
-    return EngineHost(_variables(HOST, "", colocated), Path(os.devnull), _interface(HOST), PROGRAMS)
+    return EngineHost(
+        _variables(HOST, "", takes_turns), Path(os.devnull), _interface(HOST), PROGRAMS
+    )
 
 
 def _interface(address: str) -> str:
     return os.environ.get("GLOO_SOCKET_IFNAME") or interface_of(address) or "lo"
 
 
-def _variables(address: str, python: str, colocated: bool) -> dict[str, str]:
+def _variables(address: str, python: str, takes_turns: bool) -> dict[str, str]:
     path = os.environ.get("PATH", os.defpath)
     # SGLang compiles kernels with ninja, which pip puts beside the interpreter.
     program = shutil.which(python or sys.executable, path=path) or sys.executable
@@ -111,13 +113,13 @@ def _variables(address: str, python: str, colocated: bool) -> dict[str, str]:
         "no_proxy": "*" if all_direct else ",".join(filter(None, [direct, HOST])),
         # Without an address SGLang looks for a route to the internet.
         "SGLANG_HOST_IP": os.environ.get("SGLANG_HOST_IP") or address,
-        **(cuda_runtime(python or sys.executable) if colocated else {}),
+        **(cuda_runtime(python or sys.executable) if takes_turns else {}),
     }
 
 
 def cuda_runtime(python: str) -> dict[str, str]:
     """The variables with which the loader finds the libcudart that pip has installed for `python`.
-    Colocated engines preload torch_memory_saver, which needs it before torch has loaded it."""
+    Engines that take turns preload torch_memory_saver, which needs it before torch loads it."""
     folders = [os.environ.get("LD_LIBRARY_PATH"), *_output(python, "-c", _FIND_RUNTIME).split("\n")]
     return {"LD_LIBRARY_PATH": os.pathsep.join(dict.fromkeys(filter(None, folders)))}
 

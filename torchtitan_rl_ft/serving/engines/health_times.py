@@ -54,5 +54,5 @@ def limits_of(
         install_s=rollout.install_timeout_s,
         pass_s=LONGEST_PASS_S if on_cpu else LONGEST_GPU_PASS_S,
         allowed_stall_s=allowed_stall_s,
-        sets_aside=rollout.placement != "colocated",
+        sets_aside=not rollout.takes_turns,
     )

@@ -182,8 +182,8 @@ class SGLangCommands:
             self._rollout, self._fixed(plan.group), model, frozen=frozen
         )
         shared += wider + _cache_arguments(model)
-        colocated = self._rollout.placement == "colocated"
-        hosts = await hosts_of(places, self._folder, slot, self._rollout.engine_python, colocated)
+        takes_turns = self._rollout.takes_turns
+        hosts = await hosts_of(places, self._folder, slot, self._rollout.engine_python, takes_turns)
         gpu_bytes = 0 if self.on_cpu else min(host.gpu_bytes for host in hosts.values())
         if not self.on_cpu:
             derived = self._options(plan.group)
@@ -261,7 +261,7 @@ class SGLangCommands:
         None if engines are not forked. It reads neither the model nor the run folder."""
         if not self._forked:
             return None
-        host = preview_host(self._rollout.placement == "colocated")
+        host = preview_host(self._rollout.takes_turns)
         env = self._env(base, engine_groups(self._rollout)[0], host, spans_hosts=False)
         return sglang_fork_server.shared_env(env)
 
@@ -310,7 +310,7 @@ class SGLangCommands:
                 # The pass in flight at a pause uses the old weights, but its token would be
                 # recorded under the new version.
                 fixed.append("--disable-overlap-schedule")
-        if rollout.placement == "colocated":
+        if rollout.takes_turns:
             fixed.append("--enable-memory-saver")
             if not takes_versions(group):
                 # A frozen group never gets weights again, so SGLang must keep a copy.
@@ -340,7 +340,7 @@ class SGLangCommands:
             env[sglang_cpu.GPU_HASH_ENV] = "1" if self._hash is gpu_hash_on_cpu else ""
             env.setdefault("OMP_NUM_THREADS", "1")  # or every engine would take all cores
         env |= host.variables
-        if self._rollout.placement == "colocated":  # torch_memory_saver cannot free such segments
+        if self._rollout.takes_turns:  # torch_memory_saver cannot free such segments
             for name in {"PYTORCH_ALLOC_CONF", "PYTORCH_CUDA_ALLOC_CONF"} & env.keys():
                 env[name] = env[name].replace(
                     "expandable_segments:True", "expandable_segments:False"

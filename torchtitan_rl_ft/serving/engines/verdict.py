@@ -83,8 +83,8 @@ class HealthLimits:
     allowed_stall_s: float = 0.0
     """The stall that the stall watch allows, whatever it has learned."""
     sets_aside: bool = True
-    """Whether the job can continue without an engine that stalls. Colocated trainers cannot,
-    because they need its memory."""
+    """Whether the job can continue without an engine that stalls. Trainers that take turns with
+    it cannot, because they need its memory."""
 
     @property
     def share_s(self) -> float:

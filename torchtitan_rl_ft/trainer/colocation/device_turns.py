@@ -163,7 +163,7 @@ class ColocatedTurns(Turns):
 
 def first_turn(rollout: RolloutSection, run: RunFolder, replica_id: int) -> Turns:
     """Wait until this rank may allocate on its device. Raises as `Turns.take`."""
-    if rollout.placement != "colocated" or "serving" not in roles_of_trainers(rollout):
+    if not rollout.takes_turns or "serving" not in roles_of_trainers(rollout):
         return Turns()
     turns = ColocatedTurns(
         rollout,

@@ -27,8 +27,7 @@ _PROBE = "import importlib.util as u, sys; print(u.find_spec(sys.argv[1]) is not
 
 
 def memory_saver(job: CheckedJob) -> Iterator[str]:
-    colocated = job.resolved.sections.rollout.placement == "colocated"
-    if colocated and _is_missing(job, "torch_memory_saver"):
+    if job.resolved.sections.rollout.takes_turns and _is_missing(job, "torch_memory_saver"):
         yield job.broken(
             "colocated engines release their memory with torch_memory_saver, which is not "
             f"installed: {_install(job, 'torch-memory-saver')}",
