@@ -4,7 +4,7 @@
 # make test       the core tests, with real kills of every role (10 to 25 minutes)
 # make test-all   the core and the extended tests (over 5 hours); see CONTRIBUTING.md
 # make test-ci    the extended tests that .ci/run adds; `make ci-plan` lists them
-# make test-next  the tests with real engines, on the newest tested SGLang and torch
+# make test-gpu   the tests that need a GPU; without one, they are skipped
 # make soak       long runs with random faults
 # make slurm      jobs on a real Slurm that are preempted or lose their head (needs Slurm's packages)
 # make cluster-test  hosts are lost under real jobs on Ray (about an hour; needs root)
@@ -13,7 +13,6 @@
 # make docs-update  regenerate the reference pages of the commands, the keys and the Python API
 # make wheel      build the wheel into dist/
 # make lock       update requirements-lock.txt after a change to the requirements in pyproject.toml
-# make lock-next  the same for the environment of `make test-next`; run it after `make lock`
 #
 # The environment is .venv, or what VENV names. ARGS goes to the command: make run ARGS="--rl.seed 1"
 # Packages come from requirements-lock.txt, through uv or, with INSTALLER=pip, through pip.
@@ -32,17 +31,13 @@ WORKERS ?= 2
 # Many extended tests wait for a time limit, and a third process uses the cores meanwhile.
 ifeq ($(origin WORKERS),file)
 test-all test-extended test-left-out: WORKERS = 3
+test-gpu: WORKERS = 10
 endif
-NEXT_VENV ?= $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/torchtitan_rl_ft/next
 RUN_FOLDER ?= outputs/rl_ft-$(shell date +%Y%m%d-%H%M%S)
-
-# `make test-next` calls make again with WITH_NEXT=1, which selects the other lock.
-WITH_NEXT :=
-REQUIREMENTS := $(if $(WITH_NEXT),bootstrap/requirements-next.txt,requirements-*.txt)
 
 # What the environment depends on: the interpreter, pyproject.toml up to its tool settings, and
 # the requirement files, which include the lock.
-KEY := $(shell ($(PYTHON) --version; sed '/^\[tool\./,$$d' pyproject.toml; cat $(REQUIREMENTS)) \
+KEY := $(shell ($(PYTHON) --version; sed '/^\[tool\./,$$d' pyproject.toml; cat requirements-*.txt) \
 	| sha256sum | cut -c1-16)
 # An editable install points at one checkout, so point a shared environment at this one.
 HERE := $(shell printf '%s' '$(CURDIR)' | sha256sum | cut -c1-16)
@@ -51,12 +46,14 @@ COMPILED := $(VENV)/.compiled
 BIN := $(VENV)/bin
 
 export OMP_NUM_THREADS ?= 1
-# These jobs and tests are sized for a CPU, also on a host with GPUs.
+# Jobs and tests are sized for a CPU, also on a host with GPUs. `test-gpu` restores the user's value.
+WITH_GPUS := env $(if $(filter undefined,$(origin CUDA_VISIBLE_DEVICES)),-u CUDA_VISIBLE_DEVICES,\
+	CUDA_VISIBLE_DEVICES='$(CUDA_VISIBLE_DEVICES)')
 export CUDA_VISIBLE_DEVICES =
 
 .PHONY: run demo test-fast test test-all test-extended test-ci test-left-out test-host-loss ci-plan
 .PHONY: soak slurm cluster-test lint format docs docs-update wheel lock environment environment-key clean
-.PHONY: test-next lock-next environment-next
+.PHONY: test-gpu
 
 # The job imports few of the installed modules. It compiles those itself, and must keep the result,
 # or each of its processes would compile torch again.
@@ -70,7 +67,7 @@ demo: environment
 # Silence a warning about a library's SWIG types, which would follow pytest's last line.
 QUIET_EXIT := PYTHONWARNINGS="ignore:builtin type swig:DeprecationWarning"
 PYTEST := $(QUIET_EXIT) $(BIN)/python -m pytest -q
-REGULAR := not soak and not slurm and not cluster and not next
+REGULAR := not soak and not slurm and not cluster and not gpu
 PARALLEL = -n $(WORKERS) --dist loadfile --no-loadscope-reorder --max-worker-restart 0
 # Naming them spares each worker the import of all other test files.
 CI_FILES = $(sort $(shell grep -rlw --include='test_*.py' 'pytest\.mark\.ci' tests))
@@ -97,16 +94,9 @@ test-left-out: environment
 ci-plan: environment
 	@$(PYTEST) -m ci --collect-only --disable-warnings $(CI_FILES) $(ARGS)
 
-NEXT_TESTS = $(shell sed -n "s/^tests.*/'&'/p" tests/next/selection.txt)
-
-# The second command runs even if the first has failed. With ARGS, either may select no test (5).
-test-next: environment environment-next
-	@failed=0; \
-	$(QUIET_EXIT) $(NEXT_VENV)/bin/python -m pytest -q $(PARALLEL) $(NEXT_TESTS) $(ARGS) \
-		|| [ $$? = 5 ] || failed=1; \
-	NEXT_PYTHON=$(abspath $(NEXT_VENV))/bin/python $(PYTEST) -m next tests/next $(ARGS) \
-		|| [ $$? = 5 ] || failed=1; \
-	exit $$failed
+test-gpu: environment
+	@$(WITH_GPUS) $(PYTEST) -n $(WORKERS) --dist loadgroup --max-worker-restart 0 -m gpu tests/gpu \
+		-rsP --durations=0 $(ARGS)
 
 soak: environment
 	@$(BIN)/python -m pytest -m soak -v -rP --durations=0 --disable-warnings $(ARGS)
@@ -157,13 +147,7 @@ wheel: $(INSTALLED)
 lock:
 	@$(PYTHON) -m bootstrap lock $(VENV) $(ARGS)
 
-lock-next:
-	@$(PYTHON) -m bootstrap --next lock $(VENV) $(ARGS)
-
 environment: $(COMPILED)
-
-environment-next:
-	@$(MAKE) --no-print-directory environment VENV=$(NEXT_VENV) WITH_NEXT=1
 
 environment-key:
 	@echo $(KEY)
@@ -172,7 +156,7 @@ environment-key:
 $(INSTALLED):
 	@echo "installing into $(VENV): a few minutes and 11 GB the first time"
 	@rm -f $(VENV)/.installed-* $(COMPILED)
-	@$(PYTHON) -m bootstrap --installer $(INSTALLER) $(if $(WITH_NEXT),--next) install $(VENV)
+	@$(PYTHON) -m bootstrap --installer $(INSTALLER) install $(VENV)
 	@touch $@
 
 # uv writes no bytecode, and the time limits of tests leave no room to compile at an import. Like pip,

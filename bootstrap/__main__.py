@@ -34,21 +34,9 @@ def install(environment: Environment, installer: str) -> None:
     )
 
 
-def install_next(environment: Environment, installer: str) -> None:
-    """Install the environment of `make test-next`. Its lock leaves out some of SGLang's
-    requirements, so the installer must not check them."""
-    repair.remove_incomplete(environment.folder, lock.names(lock.NEXT_LOCK) | {"pip", PROJECT})
-    environment.create()
-    run = environment.uv if installer == "uv" else environment.pip
-    remedy = "Run make again to continue. A constraint in pip's settings must allow this lock."
-    run("install", "--no-deps", "-r", lock.NEXT_LOCK, remedy=remedy)
-    run("install", "--no-deps", "--no-index", "--no-build-isolation", "-e", ".", remedy=remedy)
-
-
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m bootstrap", description=__doc__)
     parser.add_argument("--installer", choices=("uv", "pip"), default="uv")
-    parser.add_argument("--next", action="store_true", help=f"use {lock.NEXT_LOCK}")
     parser.add_argument("action", choices=("install", "lock"))
     parser.add_argument("venv", type=Path)
     parser.add_argument("options", nargs=argparse.REMAINDER, help="lock: for `uv pip compile`")
@@ -64,10 +52,7 @@ def main() -> int:
             environment = Environment(args.venv)
             if args.action == "lock":
                 environment.create()
-                update = lock.update_next if args.next else lock.update
-                update(environment, args.options)
-            elif args.next:
-                install_next(environment, args.installer)
+                lock.update(environment, args.options)
             else:
                 install(environment, args.installer)
     except subprocess.CalledProcessError as e:

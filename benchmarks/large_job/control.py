@@ -31,7 +31,6 @@ from torchtitan_rl_ft.base.version import Version
 from torchtitan_rl_ft.serving.policy import weight_server
 from torchtitan_rl_ft.serving.policy.weight_server import WeightServer
 from torchtitan_rl_ft.trainer.publishing import uploads
-from torchtitan_rl_ft.weights.engine_hashes import gpu_hash
 from torchtitan_rl_ft.weights.messages import PublishRequest, ReserveRequest
 from torchtitan_rl_ft.weights.proof import EngineLayout
 from torchtitan_rl_ft.weights.server.launch import ServerSettings
@@ -158,7 +157,7 @@ async def measure(warm_up: int, trials: int) -> dict[str, Any]:
 
     weights = {"holders": NODES, "stall_timeout_s": LIMIT_S, "fetch_timeout_s": LIMIT_S}
     weights["ucx_devices"] = "lo"  # sparse_server.py stands in for NIXL
-    layout = EngineLayout("bfloat16", model.ENGINE_RANKS, gpu_hash)
+    layout = EngineLayout("bfloat16", model.ENGINE_RANKS, on_cpu=False)
     with (
         tempfile.TemporaryDirectory(prefix="large_job_") as folder,
         ProcessPoolExecutor(1, get_context("spawn"), gc.disable) as trainer,  # as TorchTitan does

@@ -13,11 +13,8 @@ def serve() -> None:
     import fake_state
     from ml_dtypes import bfloat16
 
-    from torchtitan_rl_ft.weights.engine_hashes import gpu_hash
-
     load = fake_state.load_file
     fake_state.load_file = lambda file: {k: v.astype(bfloat16) for k, v in load(file).items()}
-    fake_sglang.checksum = lambda data: gpu_hash([data])
     asyncio.run(fake_sglang.main())
 
 

@@ -64,19 +64,14 @@ from typing import Any
 # Importing aiohttp loads every certificate twice, a quarter of the time to start. No TLS is used.
 os.environ["SSL_CERT_FILE"] = os.devnull
 
-import numpy as np
 from aiohttp import web
 from fake_disaggregation import gather_nodes, join_node_0
 from fake_generation import Generation
 from fake_memory import Memory, MemoryMisused, wipe
-from fake_state import load_parameters
+from fake_state import checksum, load_parameters
 from fake_worker import Worker
 
 FAULTS_ENV = "FAKE_SGLANG_FAULTS"
-
-
-def checksum(data: bytes) -> str:
-    return hashlib.sha256(data).hexdigest()[:16]
 
 
 class FakeEngine(Generation):
@@ -202,7 +197,7 @@ class FakeEngine(Generation):
         if self.memory is not None:
             self.memory.need("weights")
         await self.worker.word("checksum")  # which the scheduler computes
-        sums = {n: checksum(np.ascontiguousarray(a).tobytes()) for n, a in self.parameters.items()}
+        sums = {n: checksum(a) for n, a in self.parameters.items()}
         digest = hashlib.sha256(json.dumps(sums, sort_keys=True).encode()).hexdigest()
         rank = {"checksums": sums, "per_gpu_checksum": digest, "parallelism_info": [{"rank": 0}]}
         return web.json_response(

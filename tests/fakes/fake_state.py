@@ -11,10 +11,23 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+from blake3 import blake3
 from fake_disaggregation import Half
 from fake_memory import Memory
 from fake_worker import Worker
 from safetensors.numpy import load_file
+
+
+def checksum(array: np.ndarray) -> str:
+    """`structured_digest` of sglang/srt/multimodal/cache/digest.py, which needs torch."""
+
+    def frame(tag: bytes, *parts: bytes) -> bytes:
+        return tag + b"".join(len(part).to_bytes(8, "big") + part for part in parts)
+
+    shape = frame(b"tuple", *(frame(b"int", str(size).encode()) for size in array.shape))
+    dtype, content = f"torch.{array.dtype}".encode(), blake3(array.tobytes()).digest()
+    encoded = frame(b"tensor", dtype, shape, content)
+    return blake3(b"sglang-mm-structured-identity-v1" + encoded).hexdigest(8)
 
 
 def load_parameters(path: Path) -> dict[str, np.ndarray]:

@@ -34,7 +34,6 @@ from torchtitan_rl_ft.serving.routes import Routes
 from torchtitan_rl_ft.serving.service import ServingService
 from torchtitan_rl_ft.supervisor.launchers.base import Place, ProcessLauncher
 from torchtitan_rl_ft.supervisor.restarts import ParkingTimes
-from torchtitan_rl_ft.weights.engine_hashes import cpu_hash
 from torchtitan_rl_ft.weights.messages import PublishRequest
 from torchtitan_rl_ft.weights.proof import EngineLayout
 
@@ -91,7 +90,7 @@ class FakeCommands:
         return fingerprint(self._command(slot))
 
     def layout(self, group: EngineGroup) -> EngineLayout:
-        return EngineLayout("float32", 1, cpu_hash)
+        return EngineLayout("float32", 1, on_cpu=True)
 
     def seeded(self, group: EngineGroup) -> bool:
         return self.is_seeded

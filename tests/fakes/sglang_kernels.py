@@ -10,7 +10,9 @@ import importlib.util
 import json
 import os
 import sys
+from contextlib import nullcontext
 from pathlib import Path
+from unittest.mock import patch
 
 os.environ["TRITON_INTERPRET"] = "1"
 
@@ -32,29 +34,10 @@ def kernel_module(path: str):
 
 
 def hashed(module, raw: bytes) -> str:
-    """`gpu_tensor_hash` without its demand for CUDA."""
-    data = raw + b"\0" * (-len(raw) % 4)
-    words = torch.frombuffer(bytearray(data), dtype=torch.int32).view(torch.uint32)
-    seed, n, tile, chunk = 0x243F6A88, words.numel(), 8192, 1024
-    partials = torch.empty(triton.cdiv(n, tile), dtype=torch.uint64)
-    module.hash_tiles32_kernel_blocked[(partials.numel(),)](
-        words,
-        partials,
-        n,
-        seed1=seed & 0xFFFFFFFF,
-        seed2=((seed * 0x9E3779B1) ^ 0xDEADBEEF) & 0xFFFFFFFF,
-        FM_C1=module.FMIX32_C1,
-        FM_C2=module.FMIX32_C2,
-        POS_A=module.POS_C1,
-        POS_B=module.POS_C2,
-        TILE=tile,
-        BLOCK=256,
-        USE_CG=False,
-    )
-    total = torch.empty(1, dtype=torch.uint64)
-    assert partials.numel() <= chunk
-    module.add_tree_reduce_u64_kernel[(1,)](partials, total, partials.numel(), CHUNK=chunk)
-    return f"{module._final_splitmix64(int(total.item())):016x}"
+    """`gpu_tensor_blake3` without its demand for CUDA."""
+    data = torch.frombuffer(bytearray(raw), dtype=torch.uint8)
+    with patch.object(torch.Tensor, "is_cuda", True), patch("torch.cuda.device", nullcontext):
+        return module.gpu_tensor_blake3(data).hex()
 
 
 def seed_words(module, seeds: list[int], positions: list[int], columns: int) -> list[list[int]]:
@@ -75,7 +58,7 @@ def seed_words(module, seeds: list[int], positions: list[int], columns: int) -> 
 
 if __name__ == "__main__":
     asked = json.load(sys.stdin)
-    hashing = kernel_module("memory/gpu_tensor_hash.py")
+    hashing = kernel_module("memory/gpu_tensor_hash_blake3.py")
     seeding = kernel_module("sampling/murmur_hash.py")
     tensors = {n: hashed(hashing, bytes.fromhex(raw)) for n, raw in asked["tensors"].items()}
     words = seed_words(seeding, asked["seeds"], asked["positions"], asked["columns"])

@@ -143,7 +143,7 @@ def test_an_engine_equals_transformers_whatever_its_batch_and_earlier_weights(
 @pytest.mark.extended
 @pytest.mark.timeout(300)
 def test_a_scheduler_that_is_spawned_as_on_a_gpu_refolds_gemmas_router(tmp_path):
-    """The scheduler also reads the config itself, which SGLang 0.5 cannot do for a text model."""
+    """The scheduler also reads the config itself."""
     model = make_wrapped(tmp_path / "initial", "gemma4_text", **GEMMA4_EXPERTS)
     program, engine = tmp_path / "python", serving_role.FAKES / "spawning_engine.py"
     program.write_text(f'#!/bin/sh\nexec {sys.executable} {engine} "$@"\n')

@@ -14,7 +14,6 @@ from torchtitan_rl_ft.job.preflight.rules.job import CheckedJob, Machine
 from torchtitan_rl_ft.job.preflight.rules.sizes import expert_parallelism
 from torchtitan_rl_ft.models.families import read_architecture
 from torchtitan_rl_ft.models.tiny import make_tiny_model
-from torchtitan_rl_ft.weights.engine_hashes import gpu_hash
 from torchtitan_rl_ft.weights.engine_parameters import layout_arguments
 from torchtitan_rl_ft.weights.export import dcp as export_dcp
 from torchtitan_rl_ft.weights.export.writer import write_export
@@ -126,4 +125,4 @@ def test_engines_keep_the_layout_of_the_files_or_get_a_witness_proof(folder, tmp
     assert layout_arguments(folder) == ["--moe-runner-backend=triton"]
     assert layout_arguments(make_tiny_model(tmp_path / "dense", 0)) == []
     chosen = ("--moe-runner-backend", "flashinfer_trtllm")
-    assert EngineLayout("bfloat16", 1, gpu_hash, chosen).plain is None
+    assert EngineLayout("bfloat16", 1, on_cpu=False, arguments=chosen).plain is None

@@ -15,7 +15,6 @@ from bootstrap.environment import NEWEST_PYTHON, OLDEST_PYTHON, TESTED_PYTHON
 ROOT = Path(__file__).parents[2]
 PYPROJECT = (ROOT / lock.PYPROJECT).read_text()
 HEADER, *LINES = (ROOT / lock.LOCK).read_text().splitlines(keepends=True)
-_, *NEXT_LINES = (ROOT / lock.NEXT_LOCK).read_text().splitlines(keepends=True)
 
 
 def test_the_lock_was_made_from_these_requirements():
@@ -37,20 +36,19 @@ def test_only_a_change_of_the_requirements_outdates_the_lock():
 
 def test_the_lock_names_no_index_path_or_local_build():
     pin = r"[a-z0-9-]+==[a-z0-9.]+( ; [\w .'()<>=!*]+)?\n"
-    assert [line for line in LINES + NEXT_LINES if not re.fullmatch(pin, line)] == []
+    assert [line for line in LINES if not re.fullmatch(pin, line)] == []
 
 
 @pytest.mark.parametrize("machine", ["x86_64", "aarch64"])
 @pytest.mark.parametrize("python", ["3.11", "3.12", "3.13"])
-@pytest.mark.parametrize("locked", [LINES, NEXT_LINES], ids=["make-lock", "make-lock-next"])
-def test_every_requirement_has_one_version_that_satisfies_it(locked, python, machine):
+def test_every_requirement_has_one_version_that_satisfies_it(python, machine):
     host = dict(python_version=python, python_full_version=f"{python}.0", platform_machine=machine)
 
     def applying(lines):
         found = (Requirement(line.strip()) for line in lines)
         return [r for r in found if not r.marker or r.marker.evaluate(host)]
 
-    pins, content = applying(locked), tomllib.loads(PYPROJECT)
+    pins, content = applying(LINES), tomllib.loads(PYPROJECT)
     versions = {pin.name: str(pin.specifier).removeprefix("==") for pin in pins}
     assert len(versions) == len(pins)
     project = content["project"]

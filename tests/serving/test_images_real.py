@@ -24,7 +24,6 @@ from torchtitan_rl_ft.models.images.marks import Mark, digest_of
 from torchtitan_rl_ft.models.images.packs import PackWriter
 from torchtitan_rl_ft.models.vision import vision_of
 from torchtitan_rl_ft.serving.engines.client import EngineClient
-from torchtitan_rl_ft.weights.engine_hashes import cpu_hash
 from torchtitan_rl_ft.weights.installer import Installer, InstallFailed
 from torchtitan_rl_ft.weights.proof import ChecksumHistory, EngineLayout, make_proofs
 
@@ -194,7 +193,7 @@ def test_other_clients_get_sglangs_processor_or_a_refusal(scene):
 
 async def test_a_blank_or_wrong_tower_fails_the_proof(scene, tmp_path):
     """It comes last, because it installs behind serving's back."""
-    role, history, layout = scene.role, ChecksumHistory(), EngineLayout("float32", 1, cpu_hash)
+    role, history, layout = scene.role, ChecksumHistory(), EngineLayout("float32", 1, on_cpu=True)
     path, _ = write_policy(tmp_path, role.model, 1)
     whole, tower = load_file(path / "model.safetensors"), scene.tower
     proofs = [make_proofs(path, [layout])[1][layout] for _ in range(4)]  # none has a witness

@@ -38,7 +38,6 @@ from torchtitan_rl_ft.base.version import Version
 from torchtitan_rl_ft.journal.samples import GenerateRequest, Sample
 from torchtitan_rl_ft.serving.engines.client import EngineClient
 from torchtitan_rl_ft.serving.sampling.router import Router
-from torchtitan_rl_ft.weights.engine_hashes import gpu_hash_on_cpu
 from torchtitan_rl_ft.weights.installer import Installer
 from torchtitan_rl_ft.weights.proof import EngineLayout, Proof, make_proofs
 from torchtitan_rl_ft.weights.transports.base import NumberedVersion
@@ -284,7 +283,7 @@ async def prepared(
     role: ServingRole, mode: str, start: int, i: int
 ) -> tuple[NumberedVersion, Proof]:
     path, digest = write_policy(role.folder.path / mode, role.model, i, scale=1 + i / 50)
-    layout = EngineLayout("float32", 1, gpu_hash_on_cpu)
+    layout = EngineLayout("float32", 1, on_cpu=True)
     proof = (await asyncio.to_thread(make_proofs, path, [layout]))[1][layout]
     return NumberedVersion(start + i, Version(i, token_of(i)), str(path), digest), proof
 

@@ -15,7 +15,6 @@ from engine_commands import prepared
 
 from torchtitan_rl_ft.base.run_folder import RunFolder
 from torchtitan_rl_ft.config.sections import RolloutSection
-from torchtitan_rl_ft.models.platform.sglang_cpu import GPU_HASH_ENV
 from torchtitan_rl_ft.serving.engines.launch import SGLangCommands
 
 ADMIN_KEY = "admin-key-of-the-external-server"
@@ -76,7 +75,6 @@ def external_server(
     rollout = RolloutSection(engine_python=python, engine_args=list(arguments))
     command = prepared(SGLangCommands(rollout, model, RunFolder(folder), on_cpu=True))
     argv, env = command.nodes[0], command.envs[0]
-    del env[GPU_HASH_ENV]  # only a job sets it
     if admin_key:
         argv.append(f"--admin-api-key={admin_key}")
     server = ExternalServer(argv, env, command.url, folder / "engine.log")

@@ -20,7 +20,6 @@ from server_site import LIMIT_S, SECRET, Server
 from torchtitan_rl_ft.base.rpc import server as rpc
 from torchtitan_rl_ft.base.run_folder import ProcessId
 from torchtitan_rl_ft.config.sections.weights import WeightsSection
-from torchtitan_rl_ft.weights.engine_hashes import cpu_hash
 from torchtitan_rl_ft.weights.image import lie_within
 from torchtitan_rl_ft.weights.server import agent, receiver
 from torchtitan_rl_ft.weights.server import messages as m
@@ -308,7 +307,7 @@ async def test_no_proof_comes_from_damaged_bytes(nodes, tmp_path, model, damaged
         old.write(b.file(policy), own)
     else:
         flip(copy.path, policy, tensor)
-    layouts = [("float32", 1, cpu_hash.__name__)] if damaged == "received" else []
+    layouts = [("float32", 1, True)] if damaged == "received" else []
     commit = m.Commit(copy.id, policy.manifest, [], layouts)
     copy = (await b.client.call(commit, m.Committed, LIMIT_S)).copy
     assert not copy.complete and f"tensor {tensor} in" in copy.problem

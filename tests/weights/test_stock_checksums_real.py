@@ -1,5 +1,4 @@
-"""A real engine with SGLang's own hash reports the predicted checksums, in every family that has an
-exact proof. The job's own CPU engines use another hash, so other tests do not show this."""
+"""A real engine reports the predicted checksums, in every family that has an exact proof."""
 
 import hf_models
 import pytest
@@ -7,8 +6,6 @@ from external_server import external_server
 from moe_models import make_moe
 from wrapped_models import CONFIGS, make_wrapped
 
-from torchtitan_rl_ft.models.platform import versions
-from torchtitan_rl_ft.weights.engine_hashes import stock_hash
 from torchtitan_rl_ft.weights.engine_parameters import FAMILIES
 from torchtitan_rl_ft.weights.manifest import checkpoint_manifest
 from torchtitan_rl_ft.weights.proof import EngineLayout, derive_proof
@@ -36,7 +33,5 @@ def test_an_engine_reports_the_predicted_checksums(tmp_path, make, variant, dtyp
     with external_server(tmp_path, model, f"--dtype={dtype}") as server:
         server.wait_until_up()
         shown = server.checksums()
-    for version in (versions.installed("sglang"), None):
-        layout = EngineLayout(dtype, 1, stock_hash(version, on_cpu=True))
-        proof = derive_proof(model, checkpoint_manifest(model), layout)
-        assert proof.kind == "exact" and proof.problem(shown, [], None) is None
+    proof = derive_proof(model, checkpoint_manifest(model), EngineLayout(dtype, 1, on_cpu=True))
+    assert proof.kind == "exact" and proof.problem(shown, [], None) is None

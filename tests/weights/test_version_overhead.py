@@ -22,7 +22,6 @@ from torchtitan_rl_ft.serving.policy.weight_servers import WeightServers
 from torchtitan_rl_ft.supervisor.restarts import ParkingTimes
 from torchtitan_rl_ft.weights import manifest
 from torchtitan_rl_ft.weights.chunk_set import ChunkSet
-from torchtitan_rl_ft.weights.engine_hashes import cpu_hash
 from torchtitan_rl_ft.weights.messages import PublishRequest, Upload
 from torchtitan_rl_ft.weights.proof import EngineLayout
 from torchtitan_rl_ft.weights.server.client import ServerError
@@ -91,7 +90,9 @@ async def test_each_node_parses_verifies_and_registers_once(
     """Two nodes write half of each version, and a third only receives. Three more groups send
     serving the same manifest."""
     if proof == "witness":
-        monkeypatch.setattr(FakeCommands, "layout", lambda *_: EngineLayout("float32", 2, cpu_hash))
+        monkeypatch.setattr(
+            FakeCommands, "layout", lambda *_: EngineLayout("float32", 2, on_cpu=True)
+        )
     names, parsed_here = [f"relay-{n}" for n in range(3)], []
     async with serving(tmp_path, model, holders=3, stall_timeout_s=30.0) as pool:
         with monkeypatch.context() as patches:

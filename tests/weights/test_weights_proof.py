@@ -2,19 +2,20 @@
 
 from __future__ import annotations
 
-import hashlib
 import json
 import os
 import shutil
 import subprocess
 import sys
-from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pytest
 import torch
+from blake3 import blake3
+from fake_state import checksum
+from ml_dtypes import bfloat16
 from safetensors.numpy import load_file
 
 from torchtitan_rl_ft.base.run_folder import RunFolder
@@ -24,13 +25,7 @@ from torchtitan_rl_ft.models.platform.sglang_cpu import seed_hash
 from torchtitan_rl_ft.models.tiny import TinySpec, make_tiny_model
 from torchtitan_rl_ft.serving.engines.launch import SGLangCommands
 from torchtitan_rl_ft.weights.dtype_casts import CastUnknown, cast
-from torchtitan_rl_ft.weights.engine_hashes import (
-    BLAKE3_ON_CPU,
-    EITHER_ON_CPU,
-    cpu_hash,
-    gpu_hash,
-    gpu_hash_on_cpu,
-)
+from torchtitan_rl_ft.weights.engine_hashes import predict_checksum
 from torchtitan_rl_ft.weights.engine_parameters import (
     engine_parameters,
     known_family,
@@ -54,7 +49,7 @@ from torchtitan_rl_ft.weights.proof import (
 
 KERNELS = Path(__file__).parents[1] / "fakes" / "sglang_kernels.py"
 SEEDS, POSITIONS, COLUMNS = [0, 1, 42, 2**31 - 1, 2**63 - 1, 2**40 + 5], [0, 1, 2, 100, 511, 7], 9
-CPU = EngineLayout("float32", 1, cpu_hash)
+CPU = EngineLayout("float32", 1, on_cpu=True)
 SAFETENSORS_DTYPES = {"F32": torch.float32, "F16": torch.float16, "BF16": torch.bfloat16}
 
 
@@ -69,8 +64,9 @@ def published(path: Path, spec: TinySpec | None = None) -> Path:
     return path
 
 
-def sha(*arrays: np.ndarray) -> str:
-    return hashlib.sha256(b"".join(a.tobytes() for a in arrays)).hexdigest()[:16]
+def of_rows(*arrays: np.ndarray) -> str:
+    """The checksum of the parameter that has these rows."""
+    return checksum(np.concatenate(arrays))
 
 
 # Layout -----------------------------------------------------------------------------------------
@@ -135,7 +131,7 @@ def test_exact_proof(tmp_path: Path, tied: bool) -> None:
         arrays = [tensors[n] for n in p.parts]
         if p.zero_rows:
             arrays.append(np.zeros((p.zero_rows, arrays[0].shape[1]), np.float32))
-        shown[name] = sha(*arrays)
+        shown[name] = of_rows(*arrays)
     assert proof.problem([shown], [], None) is None
     name = "model.layers.0.self_attn.qkv_proj.weight"
     wrong = proof.problem([{**shown, name: "0" * 16}], [], None)
@@ -147,31 +143,21 @@ def test_exact_proof(tmp_path: Path, tied: bool) -> None:
     assert extra == "the engine has a parameter that was not published: draft.weight"
 
 
-@pytest.mark.parametrize(("hash", "zeros"), [(cpu_hash, 16), (gpu_hash_on_cpu, 16), (gpu_hash, 0)])
-def test_only_a_cpu_pads_the_inner_width(tmp_path: Path, hash: Any, zeros: int) -> None:
+@pytest.mark.parametrize(("on_cpu", "zeros"), [(True, 16), (False, 0)])
+def test_only_a_cpu_pads_the_inner_width(tmp_path: Path, on_cpu: bool, zeros: int) -> None:
     path, at = published(tmp_path / "m", TinySpec(intermediate_size=48)), "model.layers.1.mlp"
     tensors = load_file(path / "model.safetensors")
     gate, up, down = (tensors[f"{at}.{name}_proj.weight"] for name in ("gate", "up", "down"))
     rows = np.zeros((zeros, 64), np.float32)
-    exact = proof_of(path, EngineLayout("float32", 1, hash)).exact
-    assert exact[f"{at}.gate_up_proj.weight"] == hash([np.vstack([gate, rows, up, rows]).tobytes()])
-    assert exact[f"{at}.down_proj.weight"] == hash([np.hstack([down, rows.T]).tobytes()])
+    exact = proof_of(path, EngineLayout("float32", 1, on_cpu)).exact
+    assert exact[f"{at}.gate_up_proj.weight"] == of_rows(gate, rows, up, rows)
+    assert exact[f"{at}.down_proj.weight"] == of_rows(np.hstack([down, rows.T]))
 
 
-def test_an_engine_of_unknown_release_must_match_one_release_throughout(tmp_path: Path) -> None:
-    path, name = published(tmp_path / "m"), "model.norm.weight"
-    old, new, either = (
-        proof_of(path, EngineLayout("float32", 1, hash))
-        for hash in (cpu_hash, BLAKE3_ON_CPU, EITHER_ON_CPU)
-    )
-    assert either.kind == "exact"
-    for own, other in ((old.exact, new.exact), (new.exact, old.exact)):
-        assert either.problem([own], [], None) is None
-        for wrong in ("0" * 16, other[name]):
-            problem = either.problem([own | {name: wrong}], [], None)
-            assert problem.startswith("1 of") and problem.endswith(own[name])
-    assert "another version of SGLang" in old.problem([new.exact], [], None)
-    assert either.problem([either.exact], [], None) and either.problem([{}], [], None)
+def test_an_engine_whose_checksums_all_differ_may_run_another_sglang(tmp_path: Path) -> None:
+    proof = proof_of(published(tmp_path / "m"), CPU)
+    shown = dict.fromkeys(proof.exact, "0" * 16)
+    assert "another version of SGLang" in proof.problem([shown], [], None)
 
 
 def test_each_half_of_a_fused_checkpoint_tensor_is_padded() -> None:
@@ -181,12 +167,12 @@ def test_each_half_of_a_fused_checkpoint_tensor_is_padded() -> None:
 
 def test_the_engines_dtype_is_taken_into_account(tmp_path: Path) -> None:
     path = published(tmp_path / "m")
-    proof = proof_of(path, EngineLayout("bfloat16", 1, cpu_hash))
+    proof = proof_of(path, EngineLayout("bfloat16", 1, on_cpu=True))
     raw = load_file(path / "model.safetensors")["model.norm.weight"]
-    half = torch.from_numpy(raw).to(torch.bfloat16).view(torch.uint8).numpy()
+    half = torch.from_numpy(raw).to(torch.bfloat16).view(torch.uint8).numpy().view(bfloat16)
     assert proof.exact is not None
-    assert proof.exact["model.norm.weight"] == sha(half)
-    assert proof_of(path, EngineLayout("auto", 1, cpu_hash)).kind == "witness"
+    assert proof.exact["model.norm.weight"] == of_rows(half)
+    assert proof_of(path, EngineLayout("auto", 1, on_cpu=True)).kind == "witness"
 
 
 def test_a_checkpoint_that_nobody_published_is_proved_from_its_files(tmp_path: Path) -> None:
@@ -215,23 +201,24 @@ def test_damaged_weights_give_no_proof(tmp_path: Path) -> None:
         make_proofs(path, [CPU])
 
 
-def test_weights_that_are_damaged_while_they_are_read_give_no_proof(tmp_path: Path) -> None:
+def test_weights_that_are_damaged_while_they_are_read_give_no_proof(tmp_path, monkeypatch):
     """A proof of them would refuse every engine that loads the right ones."""
     path = published(tmp_path / "m")
 
-    def damaging(chunks: Iterable[Any]) -> str:
+    def damaging(*parameter: Any) -> str:
         with open(path / "model.safetensors", "r+b") as f:
             f.seek(-1, os.SEEK_END)
             f.write(b"\x01")
-        return cpu_hash(chunks)
+        return predict_checksum(*parameter)
 
+    monkeypatch.setattr("torchtitan_rl_ft.weights.proof.predict_checksum", damaging)
     with pytest.raises(WeightsInvalid, match="sha256"):
-        make_proofs(path, [EngineLayout("float32", 1, damaging)])
+        make_proofs(path, [CPU])
 
 
 def test_witness_proof_for_what_cannot_be_derived(tmp_path: Path) -> None:
     path = published(tmp_path / "m")
-    assert proof_of(path, EngineLayout("float32", 2, cpu_hash)).kind == "witness"
+    assert proof_of(path, EngineLayout("float32", 2, on_cpu=True)).kind == "witness"
     old, new = [{"a": "1"}, {"a": "2"}], [{"a": "3"}, {"a": "4"}]
     proof = Proof("digest-2", None)
     unchanged = "all checksums are those from before the update"
@@ -312,7 +299,7 @@ def kernels() -> dict[str, Any]:
     """SGLang's own kernels, run by Triton's interpreter in a process of its own: the interpreter
     is chosen when Triton is imported."""
     asked = {
-        "tensors": {n: raw.hex() for n, raw in gpu_hash_cases().items()},
+        "tensors": {n: raw.hex() for n, raw in hash_cases().items()},
         "seeds": SEEDS,
         "positions": POSITIONS,
         "columns": COLUMNS,
@@ -327,20 +314,16 @@ def kernels() -> dict[str, Any]:
     return json.loads(done.stdout.splitlines()[-1])
 
 
-def gpu_hash_cases() -> dict[str, bytes]:
+def hash_cases() -> dict[str, bytes]:
     rng = np.random.default_rng(0)
-    sizes = {"word": 4, "odd": 1003, "tile": 8192 * 4, "tiles": 8192 * 4 + 36}
-    sizes["large"] = 33 * 8192 * 4 + 2  # it is compiled from here on
+    sizes = {"word": 4, "odd": 1003, "chunks": 3 * 1024 + 36, "groups": 129 * 1024}
     return {name: rng.bytes(size) for name, size in sizes.items()}
 
 
 @pytest.mark.extended
 @pytest.mark.timeout(300)
-def test_gpu_hash_is_sglangs(kernels: dict[str, Any]) -> None:
-    for name, raw in 2 * [*gpu_hash_cases().items()]:
-        assert gpu_hash([raw]) == kernels["tensors"][name], name
-        assert gpu_hash([raw[:7], raw[7:]]) == kernels["tensors"][name], name
-    assert gpu_hash([]) == "0" * 16
+def test_a_gpu_hashes_bytes_as_a_cpu_does(kernels: dict[str, Any]) -> None:
+    assert kernels["tensors"] == {n: blake3(raw).hexdigest() for n, raw in hash_cases().items()}
 
 
 @pytest.mark.extended

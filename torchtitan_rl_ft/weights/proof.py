@@ -31,7 +31,7 @@ from typing import Any
 from torchtitan_rl_ft.models.hf_config import ModelConfigError, read_hf_config
 from torchtitan_rl_ft.models.platform.sglang_images import TOWER
 from torchtitan_rl_ft.weights.dtype_casts import ENGINE_DTYPES, CastUnknown, cast
-from torchtitan_rl_ft.weights.engine_hashes import OR, EngineHash, is_for_cpu, predict_checksum
+from torchtitan_rl_ft.weights.engine_hashes import predict_checksum
 from torchtitan_rl_ft.weights.engine_parameters import (
     Parameter,
     engine_parameters,
@@ -71,9 +71,9 @@ ALTERING_OPTIONS = (
     "--enable-eplb",
     "--kt-",
 )
-"""Prefixes of the SGLang options that may add, rename or convert parameters, or move them to a
-device with another hash function. The checksums of an engine with such an option cannot be
-predicted, so it gets a witness proof."""
+"""Prefixes of the SGLang options that may add, rename or convert parameters, or move them off
+the device. The checksums of an engine with such an option cannot be predicted, so it gets a witness
+proof."""
 
 _LANGUAGE_MATRIX = re.compile(
     r"(?!.*vis(ion|ual)).*((_proj\w*|embed_tokens)\.weight|\.w(13|2)_weight)"
@@ -94,18 +94,14 @@ class EngineLayout:
     Attributes:
         dtype: The value of SGLang's `--dtype`.
         ranks: The number of ranks in one engine.
-        hash: The hash function that the engines apply to each parameter.
+        on_cpu: Whether the engines run on a CPU, where SGLang pads some parameters.
         arguments: The options that the user has given to SGLang.
     """
 
     dtype: str
     ranks: int
-    hash: EngineHash
+    on_cpu: bool
     arguments: tuple[str, ...] = ()
-
-    @property
-    def on_cpu(self) -> bool:
-        return is_for_cpu(self.hash)
 
     @property
     def plain(self) -> EngineLayout | None:
@@ -189,8 +185,7 @@ class Proof:
                 if that is unknown.
         """
         if self.exact is not None:
-            expected = _closest_prediction(self.exact, shown[0])
-            return _difference(expected, shown[0], "the published weights imply")
+            return _difference(self.exact, shown[0], "the published weights imply")
         if self._witness is not None:
             problem = _witness_difference(self._witness, shown)
         else:
@@ -425,19 +420,7 @@ def _parameter_checksum(
         first = manifest.tensors[parameter.parts[0]]
         row_bytes = memoryview(chunks[0]).nbytes // first.shape[0]
         chunks.append(bytes(parameter.zero_rows * row_bytes))
-    return predict_checksum(layout.hash, chunks, dtype, parameter.shape(shapes))
-
-
-def _closest_prediction(exact: Mapping[str, str], found: Mapping[str, str]) -> Mapping[str, str]:
-    """Return the predicted checksums for the SGLang release that agrees best with those `found`.
-
-    If serving does not know which release the engines run, each value of `exact` holds one checksum
-    per release. Choosing a release for all parameters at once means that an engine cannot pass with
-    a mixture of several releases' checksums.
-    """
-    by_release = zip(*(checksum.split(OR) for checksum in exact.values()), strict=True)
-    predictions = [dict(zip(exact, checksums, strict=True)) for checksums in by_release]
-    return max(predictions, key=lambda p: len(p.items() & found.items()), default=exact)
+    return predict_checksum(chunks, dtype, parameter.shape(shapes))
 
 
 def _witness_difference(witness: Checksums, shown: Checksums) -> str | None:

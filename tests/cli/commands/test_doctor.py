@@ -106,9 +106,9 @@ def test_what_cannot_be_in_weights_is_refused_before_anything_is_tried(
 @pytest.mark.parametrize(
     ("installed", "ok", "text"),
     [
-        ("2.14.1+cpu", True, "2.14.1+cpu"),
+        ("2.15.0+cpu", True, "2.15.0+cpu"),
         ("2.15.0", True, "2.15.0"),
-        ("2.13.0", False, "2.13.0"),
+        ("2.14.1", False, "2.14.1"),
         (None, False, "not installed"),
     ],
 )

@@ -1,6 +1,5 @@
 """The options that engines on GPUs get from the job, and the estimates that rest on them."""
 
-import asyncio
 import json
 import subprocess
 import sys
@@ -37,7 +36,6 @@ from torchtitan_rl_ft.config.planning.step_time import step_time
 from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.job.preflight.rows import sharding
 from torchtitan_rl_ft.job.preflight.start import Command, Start
-from torchtitan_rl_ft.models.platform import versions
 from torchtitan_rl_ft.models.size import ModelSize, read_dimensions
 from torchtitan_rl_ft.serving.engines import environment, launch
 from torchtitan_rl_ft.serving.engines.external import ExternalIncarnation
@@ -344,7 +342,7 @@ def test_an_external_engine_with_another_output_layer_is_no_witness(tmp_path, on
     engine = SimpleNamespace(group=group, client=SimpleNamespace(url="http://server"))
     life = SimpleNamespace(engine=engine, _shared=SimpleNamespace(rollout=rollout))
     info = {"enable_dp_lm_head": has_it}
-    why = asyncio.run(ExternalIncarnation._incomparable(life, info, layout))
+    why = ExternalIncarnation._incomparable(life, info, layout)
     assert why is None if on_cpu or has_it else "lacks --enable-dp-lm-head" in why
 
 
@@ -394,11 +392,8 @@ def test_sglang_resolves_the_options_as_the_estimates_assume():
         "disabled",
         "breakable",
     )
-    # Our fraction follows the locked SGLang. Between 20 and 60 GiB, release 1.0 captures more
-    # graphs by default, and so reserves a little more.
-    limit = 0.015 if versions.installed("sglang") == versions.LOCKED.sglang else 0.02
     for engine, default in zip(sizes, answers[len(engines) :], strict=True):
-        assert 0 <= float(engine[STATIC_FRACTION]) - default["fraction"] < limit
+        assert 0 <= float(engine[STATIC_FRACTION]) - default["fraction"] < 0.02
 
 
 @pytest.mark.parametrize(

@@ -20,12 +20,12 @@ from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.job.preflight import table
 from torchtitan_rl_ft.job.preflight.start import Command, Start
 from torchtitan_rl_ft.models.platform import sglang_cpu, versions
-from torchtitan_rl_ft.models.platform.versions import LOCKED, NEXT, TESTED
+from torchtitan_rl_ft.models.platform.versions import LOCKED
 from torchtitan_rl_ft.serving.engines.external import EXTERNAL_API_KEY_ENV
 
 ROOT = Path(__file__).parents[3]
 LIBRARIES = versions.Tested._fields
-UNKNOWN = f"sglang 0.9.dev1 has not been tested, only {LOCKED.sglang} and {NEXT.sglang}"
+UNKNOWN = f"sglang 0.9.dev1 has not been tested, only {LOCKED.sglang}"
 
 
 def pretend_installed(folder, **libraries):
@@ -54,27 +54,21 @@ def found(row, command, *keys, quick=False):
 # The table
 
 
-@pytest.mark.parametrize(("row", "file"), [(LOCKED, lock.LOCK), (NEXT, lock.NEXT_LOCK)])
-def test_each_row_is_what_its_lock_installs(row, file):
-    pins = dict(re.findall(r"^([\w-]+)==(\S+)", (ROOT / file).read_text(), re.MULTILINE))
-    assert {name: pins[name] for name in LIBRARIES} == row._asdict()
-    assert f"sglang=={NEXT.sglang}" == lock.NEXT_SGLANG
+def test_the_table_is_what_the_lock_installs():
+    pins = dict(re.findall(r"^([\w-]+)==(\S+)", (ROOT / lock.LOCK).read_text(), re.MULTILINE))
+    assert {name: pins[name] for name in LIBRARIES} == LOCKED._asdict()
 
 
 @pytest.mark.parametrize("name", LIBRARIES)
-def test_the_requirements_span_the_tested_versions_and_no_more(name):
+def test_the_requirements_allow_only_the_tested_version(name):
     project = tomllib.loads((ROOT / lock.PYPROJECT).read_text())["project"]
     lines = sum(project["optional-dependencies"].values(), project["dependencies"])
     [allowed] = [need.specifier for need in map(Requirement, lines) if need.name == name]
-    oldest, newest = getattr(TESTED[0], name), getattr(TESTED[-1], name)
-    bounds = {(bound.operator, bound.version) for bound in allowed if bound.operator != "!="}
-    assert bounds == ({("==", oldest)} if oldest == newest else {(">=", oldest), ("<=", newest)})
-    assert all(allowed.contains(version) for version in versions.tested(name))
+    assert str(allowed) == f"=={versions.tested(name)}"
 
 
 def test_the_manual_has_the_table():
-    page = (ROOT / "docs/reference/install.md").read_text()
-    assert [row for row in TESTED if f"| {' | '.join(row)} |" not in page] == []
+    assert f"| {' | '.join(LOCKED)} |" in (ROOT / "docs/reference/install.md").read_text()
 
 
 # This interpreter
@@ -85,9 +79,8 @@ def test_the_manual_has_the_table():
     ("libraries", "warning"),
     [
         (LOCKED._asdict(), None),
-        (NEXT._asdict() | {"torch": f"{NEXT.torch}+cpu"}, None),
+        (LOCKED._asdict() | {"torch": f"{LOCKED.torch}+cpu"}, None),
         (LOCKED._asdict() | {"sglang": "0.9.dev1"}, UNKNOWN),
-        (LOCKED._asdict() | {"sglang": NEXT.sglang}, f"only with torch {NEXT.torch}, not 2.14.1"),
         (LOCKED._asdict() | {"torch": "2.99.0"}, "torch 2.99.0 has not been tested"),
         (LOCKED._asdict() | {"torchft": "9.0"}, "torchft 9.0 has not been tested"),
     ],
@@ -148,6 +141,13 @@ def test_another_interpreter_is_asked_for_its_sglang(tmp_path, monkeypatch, comm
     assert ok is None and text.startswith(f"{UNKNOWN}: rollout.engine_python")
 
 
+def test_the_tested_sglang_needs_the_tested_torch(tmp_path, monkeypatch):
+    site = pretend_installed(tmp_path, sglang=LOCKED.sglang, torch="2.99.0")
+    monkeypatch.setenv("PYTHONPATH", str(site))
+    [(ok, text)] = found("interpreter", Command.CHECK, f"--rollout.engine_python={sys.executable}")
+    assert ok is None and f"only with torch {LOCKED.torch}, not 2.99.0" in text
+
+
 def wrapper(folder, body):
     (script := folder / "python").write_text(f"#!/bin/sh\n{body}\n")
     script.chmod(0o755)
@@ -194,9 +194,8 @@ def server(monkeypatch):
 @pytest.mark.parametrize(
     ("info", "ok", "text"),
     [
-        ({"version": LOCKED.sglang}, True, f"sglang {LOCKED.sglang}"),
-        ({"version": NEXT.sglang, "admin_api_key": "hidden"}, True, f"sglang {NEXT.sglang}"),
-        ({"version": NEXT.sglang, "admin_api_key": None}, None, "start it with --admin-api-key"),
+        ({"version": LOCKED.sglang, "admin_api_key": "hidden"}, True, f"sglang {LOCKED.sglang}"),
+        ({"version": LOCKED.sglang, "admin_api_key": None}, None, "start it with --admin-api-key"),
         ({"version": "0.9.dev1"}, None, UNKNOWN),
     ],
 )

@@ -13,7 +13,7 @@ from types import ModuleType
 import pytest
 
 import torchtitan_rl_ft
-from torchtitan_rl_ft.models.platform import torchtitan_cpu, versions
+from torchtitan_rl_ft.models.platform import torchtitan_cpu
 from torchtitan_rl_ft.models.platform.patching import patch
 
 PACKAGE = Path(torchtitan_rl_ft.__file__).parent
@@ -72,7 +72,6 @@ trainer.sealed_batches:SealedBatchLoader __iter__ state_dict load_state_dict
 
 # A library's file, and its names that we replace or that are private. The files are searched, since
 # SGLang cannot be imported beside a trainer, and attributes of instances are in no class.
-# {a,b} is a place in the next release of SGLang, and that in the locked one, if it has any.
 USED = table("""
 ray/_private/authentication/authentication_utils.py is_token_auth_enabled
 ray/_private/worker.py _private print_to_stdstream
@@ -81,7 +80,7 @@ sgl_kernel/__init__.py _load_architecture_specific_ops _preload_cuda_library
 sglang/srt/arg_groups/model_hook.py attention_backends_of
 sglang/srt/batch_invariant_ops/__init__.py enable_batch_invariant_mode
 sglang/srt/entrypoints/http_server.py _wait_and_warmup get_serving serve_generate_request
-    _create_error_response _json
+    _create_error_response
 sglang/srt/configs/model_config.py is_multimodal is_image_understandable_model
 sglang/srt/layers/attention/linear/gdn_backend.py forward_decode forward_extend
 sglang/srt/layers/attention/torch_native_backend.py init_forward_metadata _run_sdpa_forward_decode
@@ -97,9 +96,8 @@ sglang/srt/layers/sampler.py multinomial_with_seed
 sglang/srt/managers/detokenizer_manager.py event_loop sock_recv
 sglang/srt/managers/load_snapshot.py shm_path_for
 sglang/srt/managers/mm_utils.py get_embedding_and_mask
-sglang/srt/managers/{req,schedule_batch}.py _compute_max_prefix_len
-sglang/srt/managers/{scheduler_components/prefill_admission,schedule_policy}.py add_one_req
-{sglang/srt/managers/scheduler_components/prefill_admission.py,} deterministic_cuts_on_grid
+sglang/srt/managers/req.py _compute_max_prefix_len
+sglang/srt/managers/scheduler_components/prefill_admission.py add_one_req deterministic_cuts_on_grid
 sglang/srt/managers/scheduler.py on_idle process_input_requests run_batch run_event_loop
     init_model_config
 sglang/srt/managers/scheduler_components/weight_updater.py check_weights _export_static_state
@@ -109,20 +107,18 @@ sglang/srt/managers/tokenizer_manager.py handle_loop init_model_config _tokenize
     _send_batch_request
 sglang/srt/model_executor/model_runner_components/load_model_utils.py
     UNBALANCED_MODEL_LOADING_TIMEOUT_S
+sglang/srt/model_executor/weight_checker.py _compute_checksum
 sglang/srt/models/deepseek_common/attention_forward_methods/forward_mla.py torch
 sglang/srt/models/deepseek_v2.py F
-sglang/srt/models/gemma4_causal.py __init__
-{sglang/srt/models/gemma4_causal.py,} _is_cpu
+sglang/srt/models/gemma4_causal.py __init__ _is_cpu
 sglang/srt/models/glm4_moe.py F
 sglang/srt/models/glm4_moe_lite.py F
 sglang/srt/models/qwen2_moe.py fused_gate_sigmoid_mul_add
 sglang/srt/models/qwen3_5.py _GDN_FUSED_QKVZBA_RATIOS fused_sigmoid_mul forward
     forward_prepare_fused_gate _apply_qk_norm
 sglang/srt/runtime_context.py get_buffer
-sglang/srt/utils/{device,common}.py get_free_cpu_memory
-{,sglang/srt/utils/hf_transformers/config.py} get_hf_text_config _apply_gemma4_attention_overrides
+sglang/srt/utils/device.py get_free_cpu_memory
 sglang/srt/utils/torch_memory_saver_adapter.py create
-sglang/srt/{model_executor,utils}/weight_checker.py _hash_tensor _compute_checksum _get_model
 starlette/requests.py _body
 nixl_cu13/_api.py create_backend nixlAgent
 torch/_C/_distributed_c10d.pyi _C _timeout _device_types _get_backend
@@ -247,11 +243,7 @@ def test_the_library_has_the_names(file):
     if ":" in file:  # a compiled class
         text = f"{file} {dir(pkgutil.resolve_name(file))}".encode()
     else:
-        is_locked = versions.installed("sglang") == versions.LOCKED.sglang
-        path = re.sub(r"\{(.*),(.*)\}", r"\2" if is_locked else r"\1", file)
-        if not path:
-            pytest.skip("only the next release of SGLang has these names")
-        text = f"{path} ".encode() + Path(sysconfig.get_path("purelib"), path).read_bytes()
+        text = f"{file} ".encode() + Path(sysconfig.get_path("purelib"), file).read_bytes()
     patterns = {name: rf"{name}\b(?<!\w{name})".encode() for name in USED[file]}
     assert [name for name, pattern in patterns.items() if not re.search(pattern, text)] == []
 

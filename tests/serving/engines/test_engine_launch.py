@@ -9,7 +9,6 @@ import pytest
 from engine_commands import prepared
 
 from torchtitan_rl_ft.base.run_folder import SECRET_ENV, RunFolder
-from torchtitan_rl_ft.config.derived.groups import engine_groups
 from torchtitan_rl_ft.config.derived.sglang_arguments import option
 from torchtitan_rl_ft.config.sections import EngineGroup, RolloutSection
 from torchtitan_rl_ft.job.roles.serving import IDLE_CONNECTION_S
@@ -20,13 +19,6 @@ from torchtitan_rl_ft.serving.engines.launch import (
     SGLangCommands,
     check_model_folder,
     interpreter_problem,
-)
-from torchtitan_rl_ft.weights.engine_hashes import (
-    BLAKE3_ON_GPU,
-    EITHER_ON_CPU,
-    EITHER_ON_GPU,
-    gpu_hash,
-    gpu_hash_on_cpu,
 )
 
 POLICY = EngineGroup(name="policy")
@@ -71,7 +63,7 @@ def test_an_engine_on_a_cpu(tmp_path_factory, monkeypatch: pytest.MonkeyPatch) -
     assert not any("secret" in word for word in launch.nodes[0])
     layout = made.layout(POLICY)
     assert made.seeded(POLICY)
-    assert layout.hash is gpu_hash_on_cpu
+    assert layout.on_cpu
     assert (layout.dtype, layout.ranks) == ("float32", 1)
 
 
@@ -112,33 +104,11 @@ def test_an_engine_keeps_the_nccl_interface_of_its_node(tmp_path, monkeypatch):
     assert prepared(launcher(tmp_path, on_cpu=False), 0).envs[0]["NCCL_SOCKET_IFNAME"] == "ib0"
 
 
-def hash_of(commands):
-    """What serving expects, and whether the engine is told to use the GPU's hash."""
-    told = prepared(commands, 0).envs[0][sglang_cpu.GPU_HASH_ENV]
-    return commands.layout(engine_groups(RolloutSection())[0]).hash, bool(told)
-
-
-@pytest.mark.parametrize(
-    "keys", [{"engine_python": "/usr/bin/python3"}, {"external_urls": ["http://127.0.0.1:1"]}]
-)
-def test_cpu_engines_keep_sglangs_hash_if_one_may_be_stock(tmp_path, monkeypatch, keys):
-    monkeypatch.setenv(sglang_cpu.GPU_HASH_ENV, "1")
-    assert hash_of(launcher(tmp_path, **keys)) == (EITHER_ON_CPU, False)
-
-
-@pytest.mark.parametrize(
-    ("sglang", "keys", "expected"),
-    [
-        ("0.5.23", {}, gpu_hash),
-        ("1.0.1+cu130", {}, BLAKE3_ON_GPU),
-        ("0.0.0.dev1", {}, EITHER_ON_GPU),
-        ("0.5.23", {"engine_python": "/usr/bin/python3"}, EITHER_ON_GPU),
-        ("0.5.23", {"external_urls": ["http://127.0.0.1:1"]}, EITHER_ON_GPU),
-    ],
-)
-def test_gpu_engines_have_the_hash_of_their_sglang(tmp_path, monkeypatch, sglang, keys, expected):
-    monkeypatch.setattr("torchtitan_rl_ft.models.platform.versions.installed", lambda _: sglang)
-    assert launcher(tmp_path, on_cpu=False, **keys).layout(POLICY).hash is expected
+def test_no_engine_is_adopted_across_an_upgrade_of_sglang(tmp_path, monkeypatch):
+    before = launcher(tmp_path).fingerprint(0)
+    assert launcher(tmp_path).fingerprint(0) == before
+    monkeypatch.setattr("torchtitan_rl_ft.models.platform.versions.installed", lambda _: "9.0")
+    assert launcher(tmp_path).fingerprint(0) != before
 
 
 @pytest.mark.parametrize(("model_type", "single"), [("mistral", True), ("gemma3_text", False)])

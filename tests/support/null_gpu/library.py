@@ -10,7 +10,6 @@ import re
 import subprocess
 import sysconfig
 from collections.abc import Callable
-from importlib import metadata
 from pathlib import Path
 
 SOURCE = Path(__file__).with_name("source")
@@ -43,10 +42,9 @@ def environment(mib: int | None = None, sm: int = 90) -> dict[str, str]:
         sm: The architecture, such as 89 for an RTX 4090 or 90 for an H100.
     """
     library = build()
-    # torch 2.15 would compile its RMSNorm with CuTe, whose kernels the null GPU cannot load.
-    is_locked = metadata.version("torch").startswith("2.14.")
     return {
-        **({} if is_locked else {"TORCH_DISABLE_NATIVE_JIT": "1"}),
+        # torch would compile its RMSNorm with CuTe, whose kernels the null GPU cannot load.
+        "TORCH_DISABLE_NATIVE_JIT": "1",
         "LD_PRELOAD": str(library),
         "LD_LIBRARY_PATH": str(library.parent),
         "TRITON_LIBCUDA_PATH": str(library.parent),

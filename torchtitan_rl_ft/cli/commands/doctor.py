@@ -159,8 +159,8 @@ def _library(name: str, version: str | None) -> Finding:
         return Finding(name, None, warning) if warning else Finding(name, True, version)
     if versions.is_tested(name, version):
         return Finding(name, True, version)
-    needed = " or ".join(versions.tested(name))
-    command = f"pip install {name}=={getattr(versions.LOCKED, name)}"
+    needed = versions.tested(name)
+    command = f"pip install {name}=={needed}"
     return Finding(name, False, version, f"this package needs {needed}: {command}")
 
 

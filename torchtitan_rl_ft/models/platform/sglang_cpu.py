@@ -18,7 +18,6 @@
 * SGLang counts all memory that any process takes during its start as its own weights. Here the KV
   cache's budget is `--mem-fraction-static` of the machine's memory.
 * `--enable-memory-saver` needs CUDA. Here a release frees the weights and keeps the KV cache.
-* SGLang's checksum of a CPU's weights is slow. Serving can ask for that of gpu_hash.py instead.
 * Prefill and decode engines transfer only GPU memory. sglang_nixl.py adapts them.
 
 Importing this module changes nothing and needs no torch; `main` does the work.
@@ -31,18 +30,15 @@ import importlib
 import itertools
 import mmap
 import multiprocessing
-import os
 import sys
 import tempfile
 import types
 from collections.abc import Sequence
-from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 if __package__:
     from torchtitan_rl_ft.models.platform import sglang_images, sglang_nixl, sglang_smolvlm
     from torchtitan_rl_ft.models.platform.patching import patch
-    from torchtitan_rl_ft.models.platform.sglang_modules import module_with
     from torchtitan_rl_ft.models.platform.sglang_served_model import (
         architectures,
         import_only_served_model,
@@ -56,7 +52,6 @@ if __package__:
 else:  # run by path, by an interpreter that may lack this package
     import sglang_nixl  # type: ignore[import-not-found]
     from patching import patch  # type: ignore[import-not-found]
-    from sglang_modules import module_with  # type: ignore[import-not-found]
     from sglang_served_model import (  # type: ignore[import-not-found]
         architectures,
         import_only_served_model,
@@ -75,9 +70,6 @@ ENVIRONMENT = {
     "TORCHDYNAMO_DISABLE": "1",
     "TOKENIZERS_PARALLELISM": "false",  # the library warns after a fork otherwise
 }
-
-GPU_HASH_ENV = "TORCHTITAN_RL_FT_ENGINE_GPU_HASH"
-"""Selects the GPU's checksum, unless it is empty."""
 
 CACHE_TOKENS = 8192
 
@@ -146,10 +138,8 @@ def finish_imports(argv: Sequence[str], *more: str) -> None:
     """Import the rest, and the modules `more`. Only the model in `argv` matters."""
     import_only_served_model(argv)
     _prefill_shared_prefixes_once()
-    if __package__:
-        _offer_gpu_hash()
-        if sglang_images.SMOLVLM in architectures(argv):
-            more += sglang_smolvlm.MODULES
+    if __package__ and sglang_images.SMOLVLM in architectures(argv):
+        more += sglang_smolvlm.MODULES
     for name in (*SERVER_MODULES, *more):
         importlib.import_module(name)
     # On a CPU, SGLang collects garbage whenever it flushes its cache. Unless the imported modules
@@ -206,47 +196,11 @@ def _keep_out_of_shared_memory() -> None:
 def _budget_cache_from_total_memory() -> None:
     """Free memory changes as trainers start. In a container, it also excludes the page cache."""
     import psutil
+    from sglang.srt.utils import device
 
-    memory = module_with("get_free_cpu_memory")
     total = psutil.virtual_memory().total
-    limit = memory.get_instance_memory_status("/sys/fs/cgroup/memory.max") or total
-    patch(memory, "get_free_cpu_memory", lambda: min(total, limit))
-
-
-def _offer_gpu_hash() -> None:
-    """It is compiled here, so that the forks of a fork server need not do it."""
-    import torch
-
-    from torchtitan_rl_ft.models.platform.gpu_hash import compile_loop, gpu_hash
-
-    weight_checker = module_with("WeightChecker")
-    compute, stock_hash = (
-        weight_checker.WeightChecker._compute_checksum,
-        weight_checker._hash_tensor,
-    )
-    ahead: dict[tuple[Any, ...], str] = {}
-
-    def place(t: Any) -> tuple[Any, ...]:
-        return t.data_ptr(), t.dtype, t.shape, t.stride()
-
-    def hash_tensor(t: Any) -> str:
-        if not os.environ.get(GPU_HASH_ENV):
-            return stock_hash(t)
-        return ahead.get(place(t)) or gpu_hash([t.contiguous().view(-1).view(torch.uint8).numpy()])
-
-    def compute_in_threads(self: Any, *args: Any, **kwargs: Any) -> Any:
-        try:
-            if os.environ.get(GPU_HASH_ENV) and torch.get_num_threads() > 1:
-                weights = [p.data for p in self._get_model().parameters()]
-                with ThreadPoolExecutor(torch.get_num_threads()) as threads:
-                    ahead.update(threads.map(lambda t: (place(t), hash_tensor(t)), weights))
-            return compute(self, *args, **kwargs)
-        finally:
-            ahead.clear()
-
-    compile_loop()
-    patch(weight_checker, "_hash_tensor", hash_tensor)
-    patch(weight_checker.WeightChecker, "_compute_checksum", compute_in_threads)
+    limit = device.get_instance_memory_status("/sys/fs/cgroup/memory.max") or total
+    patch(device, "get_free_cpu_memory", lambda: min(total, limit))
 
 
 def _release_weights(*, keep: bool) -> None:
@@ -299,7 +253,8 @@ def _release_weights(*, keep: bool) -> None:
 
 def _prefill_shared_prefixes_once() -> None:
     """Leave a request in the queue while another one of the same pass computes its prefix."""
-    admission = module_with("PrefillAdder")
+    from sglang.srt.managers.scheduler_components import prefill_admission as admission
+
     add = admission.PrefillAdder.add_one_req
 
     def add_unless_shared(self: Any, req: Any, *args: Any, **kwargs: Any) -> Any:

@@ -25,7 +25,7 @@ else:  # run by path, by an interpreter that may lack this package
     import sglang_gemma4  # type: ignore[import-not-found]
     from patching import patch  # type: ignore[import-not-found]
 
-# SGLang 1.0 looks these up when it imports Gemma 4. `_gemma4` selects the code without them.
+# SGLang looks these up when it imports Gemma 4. `_gemma4` selects the code without them.
 _UNUSED_BY_GEMMA4 = (
     "gemma_qkv_rmsnorm_cpu",
     "gemma_rmsnorm_residual_scalar_cpu",
@@ -104,7 +104,6 @@ def _gemma4() -> None:
         return (self._norm(x.float()) * (self.weight.float() + self.scale_shift)).type_as(x)
 
     patch(Gemma4RMSNorm, "forward_native", norm)
-    if hasattr(gemma4_causal, "_is_cpu"):  # SGLang 1.0 would call fused kernels that PyPI lacks
-        patch(gemma4_causal, "_is_cpu", False)
+    patch(gemma4_causal, "_is_cpu", False)  # it would call fused kernels that PyPI lacks
     # For this model, the hook only compares them with a list that lacks `torch_native`.
     patch(model_hook, "attention_backends_of", lambda _: ("intel_amx", "intel_amx"))

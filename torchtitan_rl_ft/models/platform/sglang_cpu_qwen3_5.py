@@ -14,10 +14,8 @@ import torch.nn.functional as F
 
 if __package__:
     from torchtitan_rl_ft.models.platform.patching import patch
-    from torchtitan_rl_ft.models.platform.sglang_modules import module_with
 else:  # run by path, by an interpreter that may lack this package
     from patching import patch  # type: ignore[import-not-found]
-    from sglang_modules import module_with  # type: ignore[import-not-found]
 
 
 ARGUMENTS = (
@@ -45,6 +43,7 @@ def declare_operators() -> None:
 def install() -> None:
     os.environ["SGLANG_MAMBA_CONV_DTYPE"] = "float32"  # otherwise bfloat16, whatever --dtype says
     from sglang.srt.layers.attention.linear.gdn_backend import GDNAttnBackend
+    from sglang.srt.managers.scheduler_components import prefill_admission
     from sglang.srt.models import qwen2_moe, qwen3_5
 
     attention = qwen3_5.Qwen3_5AttentionDecoderLayer
@@ -56,21 +55,16 @@ def install() -> None:
     patch(attention, "forward_prepare_fused_gate", attention.forward_prepare_native)
     patch(attention, "_apply_qk_norm", _head_norms)
     patch(qwen2_moe, "fused_gate_sigmoid_mul_add", _add_shared_expert)
-    # SGLang 1.0 cuts a prefill only at multiples of 64 tokens, the chunks of its own kernel. The
+    # SGLang cuts a prefill only at multiples of 64 tokens, the chunks of its own kernel. The
     # recurrence here gives the same result for any cut.
-    admission = module_with("PrefillAdder")
-    if hasattr(admission, "deterministic_cuts_on_grid"):
-        patch(admission, "deterministic_cuts_on_grid", lambda tree_cache: False)
+    patch(prefill_admission, "deterministic_cuts_on_grid", lambda tree_cache: False)
 
 
 def _linear_attention(
     self: Any, layer: Any, forward_batch: Any, mixed_qkv: Any, a: Any, b: Any, **_: Any
 ) -> torch.Tensor:
     """A causal convolution, then the gated delta rule (arXiv 2412.06464). Updates both states."""
-    if hasattr(self, "state_layer_cache"):  # SGLang 1.0
-        cache = self.state_layer_cache(layer.layer_id)
-    else:
-        cache = self.req_to_token_pool.mamba2_layer_cache(layer.layer_id)
+    cache = self.state_layer_cache(layer.layer_id)
     recent, states = cache.conv[0], cache.temporal
     slots_R = self.forward_metadata.mamba_cache_indices.long()
     starts = self.forward_metadata.query_start_loc.long()

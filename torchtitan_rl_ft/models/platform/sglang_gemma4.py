@@ -5,15 +5,11 @@
 * The model adds 1 to the positions of its batch, in place. The sampler seeds a decoded token with
   them, but not a prefilled one, so a continued sample would reuse the noise of its last token.
 * The server would warm up with an image, and keep a CUDA context for it. Here it uses text.
-* SGLang 0.5 finds the sizes of the two kinds of attention only in a multimodal config. Here it also
-  does in `gemma4_text`, as SGLang 1.0 does.
 """
 
 from __future__ import annotations
 
 import functools
-import importlib.util
-from types import SimpleNamespace
 from typing import Any
 
 if __package__:
@@ -22,23 +18,6 @@ else:  # run by path, by an interpreter that may lack this package
     from patching import patch  # type: ignore[import-not-found]
 
 ARCHITECTURE_PREFIX = "Gemma4For"
-
-
-def accept_gemma4_text() -> None:
-    """Precedes the first read of a model's config in each process."""
-    if importlib.util.find_spec("sglang.srt.hf_transformers"):  # SGLang 1.0
-        return
-    from sglang.srt.utils.hf_transformers import config as parser
-
-    find = parser.get_hf_text_config
-
-    def with_sizes(config: Any) -> Any:
-        """The parser next reads every field, which transformers refuses for a per-layer one."""
-        if config.model_type == "gemma4_text":
-            parser._apply_gemma4_attention_overrides(SimpleNamespace(text_config=config))
-        return find(config)
-
-    patch(parser, "get_hf_text_config", with_sizes)
 
 
 def correct_gemma4() -> None:

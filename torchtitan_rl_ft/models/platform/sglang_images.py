@@ -24,10 +24,8 @@ from typing import Any
 
 if __package__:
     from torchtitan_rl_ft.models.platform.patching import patch
-    from torchtitan_rl_ft.models.platform.sglang_modules import module_with
 else:  # run by path, by an interpreter that may lack this package
     from patching import patch  # type: ignore[import-not-found]
-    from sglang_modules import module_with  # type: ignore[import-not-found]
 
 FILE_PREFIX = "data:image/x-rl-ft;base64,"
 SMOLVLM = "Idefics3ForConditionalGeneration"
@@ -91,11 +89,7 @@ def _adapt_server(server: Any) -> None:
                 case [str(first), *_] if first.startswith(FILE_PREFIX):
                     obj.input_ids = await asyncio.to_thread(_prompts, config, prepare, obj)
                     obj.image_data = None
-                    # The request would keep the files until the last token. SGLang 1.0 has
-                    # already dropped the parsed copy of the body.
-                    patch(request, "_body", b"")
-                    if hasattr(request, "_json"):
-                        patch(request, "_json", {})
+                    patch(request, "_body", b"")  # or it would keep the files until the last token
             if obj.image_data and server.mm_processor is None:
                 raise ValueError("this engine takes images only from the serving role")
         except ValueError as e:
@@ -121,12 +115,12 @@ def _adapt_server(server: Any) -> None:
 def _prompts(config: Any, prepare: Any, request: Any) -> list[_Prompt]:
     """Raises ValueError."""
     import torch
+    from sglang.srt.managers import req_types as sglang
     from sglang.srt.runtime_context import get_exec
 
     from torchtitan_rl_ft.models.images.marks import digest_of
     from torchtitan_rl_ft.models.images.tokens import find_images, rope_positions
 
-    sglang = module_with("MultimodalDataItem")
     flat = config.model_is_mrope and get_exec().deterministic.rl_on_policy_target
     if flat or config.is_lm_only or config.model_impl == "transformers":
         raise ValueError(
@@ -182,9 +176,9 @@ def _preparation(folder: str) -> Any:
 
 def _adapt_scheduler(scheduler: Any) -> None:
     from sglang.srt.managers import mm_schedule, mm_utils
+    from sglang.srt.model_executor.weight_checker import WeightChecker
 
-    checker_class = module_with("WeightChecker").WeightChecker
-    embed, compute = mm_utils.get_embedding_and_mask, checker_class._compute_checksum
+    embed, compute = mm_utils.get_embedding_and_mask, WeightChecker._compute_checksum
     known: list[str] = []
 
     def embed_singly(data_embedding_func: Any, embedding_items: list[Any], **rest: Any) -> Any:
@@ -203,7 +197,7 @@ def _adapt_scheduler(scheduler: Any) -> None:
         return found
 
     patch(mm_utils, "get_embedding_and_mask", embed_singly)
-    patch(checker_class, "_compute_checksum", compute_and_compare)
+    patch(WeightChecker, "_compute_checksum", compute_and_compare)
 
 
 def _features(stock: Any, items: list[Any]) -> list[Any]:

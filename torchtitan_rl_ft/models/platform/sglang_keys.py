@@ -1,9 +1,7 @@
-"""Makes the HTTP routes of SGLang require keys, which neither its log nor its answers show.
+"""Makes the HTTP routes of SGLang require a key.
 
-SGLang 0.5 logs the values of `--api-key` and `--admin-api-key`, and returns them from
-`/server_info`, so it is told neither key. Release 1.0 hides them, and refuses weight updates
-unless it knows the admin key. In both, SGLang's own check leaves health, metrics and OPTIONS
-requests open, and in 0.5 also WebSockets.
+SGLang guards its admin routes itself, with `--admin-api-key`. But with `--api-key`, its own check
+would leave health, metrics and OPTIONS requests open.
 
 Like sglang_server.py, this file imports nothing from this package.
 """
@@ -19,23 +17,6 @@ if __package__:
     from torchtitan_rl_ft.models.platform.patching import patch
 else:  # run by path, by an interpreter that may lack this package
     from patching import patch  # type: ignore[import-not-found]
-
-
-def needs_to_know_admin_key() -> bool:
-    """Whether this SGLang always guards its admin routes itself, as release 1.0 does."""
-    from sglang.srt.utils import auth
-
-    return hasattr(auth, "AUTH_LEVELS")
-
-
-def require_admin_key(key: str) -> None:
-    """Guard the routes that SGLang 0.5 marks as administrative."""
-    from sglang.srt.entrypoints import http_server
-    from sglang.srt.utils.auth import AuthLevel, add_api_key_middleware, auth_level
-
-    # The server calls this harmless route itself after its warm-up, without the admin key.
-    auth_level(AuthLevel.NORMAL)(http_server.freeze_gc_async)
-    add_api_key_middleware(http_server.app, api_key=None, admin_api_key=key)
 
 
 def require_key(api_key: str, admin_key: str) -> None:
@@ -54,7 +35,6 @@ def unguarded_server(args: Any) -> str | None:
     settings = {
         "--tokenizer-worker-num": args.tokenizer_worker_num > 1,
         "--grpc-mode": args.grpc_mode,
-        "--smg-grpc-mode": getattr(args, "smg_grpc_mode", False),  # removed in release 1.0
         "--grpc-port": args.grpc_port is not None,
         "--encoder-only": args.encoder_only,
         "--use-ray": args.use_ray,

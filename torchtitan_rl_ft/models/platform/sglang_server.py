@@ -27,7 +27,7 @@ if __package__:
         versions,
     )
     from torchtitan_rl_ft.models.platform.patching import patch
-    from torchtitan_rl_ft.models.platform.sglang_gemma4 import accept_gemma4_text, correct_gemma4
+    from torchtitan_rl_ft.models.platform.sglang_gemma4 import correct_gemma4
     from torchtitan_rl_ft.models.platform.sglang_images import add_images
     from torchtitan_rl_ft.models.platform.sglang_served_model import import_only_served_model
 else:  # run by path, by an interpreter that may lack this package
@@ -37,7 +37,7 @@ else:  # run by path, by an interpreter that may lack this package
     import sglang_stages  # type: ignore[import-not-found]
     import versions  # type: ignore[import-not-found]
     from patching import patch  # type: ignore[import-not-found]
-    from sglang_gemma4 import accept_gemma4_text, correct_gemma4  # type: ignore[import-not-found]
+    from sglang_gemma4 import correct_gemma4  # type: ignore[import-not-found]
     from sglang_images import add_images  # type: ignore[import-not-found]
     from sglang_served_model import import_only_served_model  # type: ignore[import-not-found]
 
@@ -62,10 +62,9 @@ def serve(argv: Sequence[str]) -> None:
     from sglang.srt.utils import kill_process_tree
 
     load_plugins()
-    accept_gemma4_text()
     bind_stores_to_loopback()
     try:
-        if admin_key and sglang_keys.needs_to_know_admin_key():
+        if admin_key:
             argv = [*argv, f"--admin-api-key={admin_key}"]
         args = prepare_server_args(list(argv))
         if api_key and (setting := sglang_keys.unguarded_server(args)):
@@ -73,8 +72,6 @@ def serve(argv: Sequence[str]) -> None:
             print(f"torchtitan: error: {problem}; remove it", file=sys.stderr)
             sys.exit(REFUSED)
         args.resolve_once()  # sets environment variables, so it precedes the server's imports
-        if admin_key and not sglang_keys.needs_to_know_admin_key():
-            sglang_keys.require_admin_key(admin_key)
         if api_key:
             sglang_keys.require_key(api_key, admin_key)
         sglang_stages.collect_from_stages(args.pp_size)  # type: ignore[attr-defined]
@@ -156,6 +153,21 @@ def wait_for_slow_ranks() -> None:
     patch(load_model_utils, "UNBALANCED_MODEL_LOADING_TIMEOUT_S", LOAD_WAIT_S)
 
 
+def compile_checksums_at_start() -> None:
+    """Hash the weights once before the first request. Triton takes about half a minute to compile
+    those kernels, which would otherwise count against the time limit of the first install."""
+    from sglang.srt.managers.scheduler import Scheduler
+
+    run = Scheduler.run_event_loop
+
+    def hash_and_run(scheduler: Any) -> None:
+        for role, runner in scheduler.tp_worker.weight_update_runners():
+            runner.check_weights("checksum", role=role)
+        run(scheduler)
+
+    patch(Scheduler, "run_event_loop", hash_and_run)
+
+
 if __name__ == "__main__":
     with naming_untested_sglang():
         import_only_served_model(sys.argv[1:])
@@ -168,8 +180,8 @@ elif __name__ == "__mp_main__":  # a scheduler that SGLang spawned
     sglang_nixl.provide_package()
     sglang_stages.report_from_stages()
     add_images()
-    accept_gemma4_text()
     correct_gemma4()
     sglang_pulse.add_pulses()
+    compile_checksums_at_start()  # it wraps the pulse, which must not see that as a stall
     wait_for_slow_ranks()
     end_fast_imports()

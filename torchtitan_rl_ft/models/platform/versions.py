@@ -1,6 +1,6 @@
 """The tested versions of torch, TorchTitan, torchft and SGLang, and the messages about others.
 
-`run`, `check` and `doctor` compare against this one table. Versions are read from the packages'
+`run`, `check` and `doctor` compare against `LOCKED`. Versions are read from the packages'
 metadata, so no library is imported.
 
 Like sglang_server.py, this file imports nothing from this package.
@@ -21,13 +21,8 @@ class Tested(NamedTuple):
     sglang: str
 
 
-LOCKED = Tested(torch="2.14.1", torchtitan="0.3.0", torchft="0.2.0", sglang="0.5.23")
+LOCKED = Tested(torch="2.15.0", torchtitan="0.3.0", torchft="0.2.0", sglang="1.0.2")
 """The versions in requirements-lock.txt."""
-
-NEXT = Tested(torch="2.15.0", torchtitan="0.3.0", torchft="0.2.0", sglang="1.0.1")
-"""The versions that `make test-next` installs."""
-
-TESTED = (LOCKED, NEXT)
 
 
 def installed(library: str) -> str | None:
@@ -43,37 +38,36 @@ def release(version: str) -> str:
     return version.partition("+")[0]
 
 
-def tested(library: str) -> list[str]:
-    """Return the tested versions of `library`, oldest first."""
-    return list(dict.fromkeys(getattr(row, library) for row in TESTED))
+def tested(library: str) -> str:
+    """Return the tested version of `library`."""
+    return getattr(LOCKED, library)
 
 
 def is_tested(library: str, version: str) -> bool:
-    return release(version) in tested(library)
+    return release(version) == tested(library)
 
 
 def untested(library: str, version: str | None) -> str | None:
-    """Return a warning that names `version` and the tested ones, or None if it is one of them.
+    """Return a warning that names `version` and the tested one, or None if they agree.
 
     An unknown version (None) gets no warning.
     """
     if version is None or is_tested(library, version):
         return None
-    return f"{library} {version} has not been tested, only {' and '.join(tested(library))}"
+    return f"{library} {version} has not been tested, only {tested(library)}"
 
 
 def engine_warning(sglang: str | None, torch: str | None) -> str | None:
     """Return a warning about the libraries of an engine's interpreter, or None.
 
-    SGLang's kernels are built for one torch, so a tested SGLang also needs the torch of its row.
+    SGLang's kernels are built for one torch, so the tested SGLang also needs the tested torch.
     """
     if sglang is None:
         return None
-    row = next((row for row in TESTED if row.sglang == release(sglang)), None)
-    if row is None:
+    if not is_tested("sglang", sglang):
         return untested("sglang", sglang)
-    if torch is not None and release(torch) != row.torch:
-        return f"sglang {sglang} has been tested only with torch {row.torch}, not {torch}"
+    if torch is not None and not is_tested("torch", torch):
+        return f"sglang {sglang} has been tested only with torch {LOCKED.torch}, not {torch}"
     return None
 
 

@@ -1,4 +1,4 @@
-"""The HTTP client for one SGLang server, of release 0.5 or 1.0.
+"""The HTTP client for one SGLang server.
 
 Serving sends every request to an engine through this client: samples, health probes, weight
 updates, and the release of memory. The client never retries; its callers decide what a failure

@@ -36,7 +36,7 @@ from torchtitan_rl_ft.serving.engines.shared import Shared
 from torchtitan_rl_ft.serving.engines.slot import Slot
 from torchtitan_rl_ft.serving.engines.states import EngineState
 from torchtitan_rl_ft.supervisor.restarts import Retry
-from torchtitan_rl_ft.weights.proof import EngineLayout, can_be_exact
+from torchtitan_rl_ft.weights.proof import EngineLayout
 
 EXTERNAL_KEY_ENV = "TORCHTITAN_RL_FT_EXTERNAL_ADMIN_KEY"
 """The admin key of the servers in `rollout.external_urls`, if they have one."""
@@ -65,7 +65,7 @@ def server_warnings(url: str, info: Mapping[str, Any]) -> list[str]:
         return []
     if untested := versions.untested("sglang", version):
         return [f"{untested}: {url} (rollout.external_urls)"]
-    if versions.release(version) == versions.NEXT.sglang and not info.get("admin_api_key"):
+    if not info.get("admin_api_key"):
         return [f"{url} runs sglang {version}, which refuses weight updates: {_ADMIN_KEY_REMEDY}"]
     return []
 
@@ -169,20 +169,18 @@ class ExternalIncarnation(Incarnation):
             for text in server_warnings(client.url, info):
                 self._warn(text)
             engine.same_layout = client.has_layout(info, layout)
-            if engine.same_layout and (text := await self._incomparable(info, layout)):
+            if engine.same_layout and (text := self._incomparable(info, layout)):
                 engine.same_layout = False
                 self._warn(text)
         self._slot.ready(client.url, duty=str(EngineRole.EXTERNAL))
 
-    async def _incomparable(self, info: Mapping[str, Any], layout: EngineLayout) -> str | None:
+    def _incomparable(self, info: Mapping[str, Any], layout: EngineLayout) -> str | None:
         """Return why this engine's checksums cannot be compared with those of the job's own
         engines, or None.
 
-        An exact proof knows the hash of each tested SGLang. A witness proof compares engines with
-        each other, which needs the same hash and the same shards in all of them.
+        A witness proof compares engines with each other, which needs the same shards in all.
         """
-        group, rollout = self.engine.group, self._shared.rollout
-        if not group.engines:
+        if not self.engine.group.engines:
             return None
         own_heads = Sharding.of(layout.arguments, own_heads=not layout.on_cpu).head_per_group
         if own_heads and not info.get("enable_dp_lm_head"):
@@ -190,21 +188,7 @@ class ExternalIncarnation(Incarnation):
                 f"{self.engine.client.url} lacks {HEAD_PER_GROUP}, which the job's engines have, "
                 "so an update is only checked to change this server's weights; add that option"
             )
-        if rollout.engine_python:
-            return None
-        own, theirs = versions.installed("sglang"), _sglang_version(info)
-        if own is None or theirs is None:
-            return None
-        both = {versions.release(own), versions.release(theirs)}
-        if both != set(versions.tested("sglang")):
-            return None
-        if await asyncio.to_thread(can_be_exact, self._shared.commands.model_path(group), layout):
-            return None
-        return (
-            f"{self.engine.client.url} runs sglang {theirs} and the job's engines run {own}, whose "
-            "checksums differ, so an update is only checked to change this server's weights; use "
-            "one version for all engines"
-        )
+        return None
 
     def _warn(self, cause: str) -> None:
         ev.emit(self._shared.events, ev.Warn, cause=cause, subject=self.engine.name)

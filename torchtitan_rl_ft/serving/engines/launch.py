@@ -59,7 +59,6 @@ from torchtitan_rl_ft.serving.engines.out_of_memory import (
     StaticFraction,
 )
 from torchtitan_rl_ft.supervisor.launchers.base import Place, Preload
-from torchtitan_rl_ft.weights.engine_hashes import EngineHash, gpu_hash_on_cpu, stock_hash
 from torchtitan_rl_ft.weights.engine_parameters import layout_arguments
 from torchtitan_rl_ft.weights.manifest import stored_parameters
 from torchtitan_rl_ft.weights.proof import EngineLayout
@@ -145,13 +144,13 @@ class SGLangCommands:
         self._fractions: dict[tuple[str, int], StaticFraction] = {}  # by group and size of GPU
         self._started: dict[int, _Start] = {}  # by slot
         self._short: set[int] = set()  # slots that ran out of memory, and have not started since
-        self._hash = _expected_hash(rollout, on_cpu)
+        self._sglang = versions.installed("sglang") or ""
 
     def layout(self, group: EngineGroup) -> EngineLayout:
         fixed = self._fixed(group)
         dtype = option(fixed, ("--dtype",)) or "auto"
         given = (*self._rollout.engine_args, *group.engine_args)
-        return EngineLayout(dtype, engine_ranks(fixed), self._hash, given)
+        return EngineLayout(dtype, engine_ranks(fixed), self.on_cpu, given)
 
     def seeded(self, group: EngineGroup) -> bool:
         return "--enable-deterministic-inference" in self._fixed(group)
@@ -271,9 +270,11 @@ class SGLangCommands:
         return Preload(argv, sglang_fork_server.shared_env)
 
     def fingerprint(self, slot: int) -> str:
-        """Hash the command line for this host, even if the engine runs on another."""
+        """Hash the command line for this host, even if the engine runs on another, and the
+        installed SGLang, so that no engine is adopted across an upgrade."""
         plan, program = slot_plan(self._rollout, slot), self._program(PROGRAMS)
-        return fingerprint([*program, *self._arguments(plan, 0, HOST, plan.first_device)])
+        arguments = self._arguments(plan, 0, HOST, plan.first_device)
+        return fingerprint([*program, *arguments, self._sglang])
 
     def _arguments(self, plan: SlotPlan, node: int, address: str, device: int) -> list[str]:
         """The arguments that are the same for every start in one place."""
@@ -337,7 +338,6 @@ class SGLangCommands:
         env = self._transfer_env(group, host) | {k: v for k, v in base.items() if k != SECRET_ENV}
         if self.on_cpu:
             env |= sglang_cpu.ENVIRONMENT
-            env[sglang_cpu.GPU_HASH_ENV] = "1" if self._hash is gpu_hash_on_cpu else ""
             env.setdefault("OMP_NUM_THREADS", "1")  # or every engine would take all cores
         env |= host.variables
         if self._rollout.takes_turns:  # torch_memory_saver cannot free such segments
@@ -361,7 +361,7 @@ class SGLangCommands:
 def _cache_arguments(model: Path) -> list[str]:
     """Return the options that the KV cache of the model in the folder `model` needs.
 
-    SGLang's Mistral ignores sliding windows. Yet release 1.0 plans a separate cache for the layers
+    SGLang's Mistral ignores sliding windows. Yet SGLang plans a separate cache for the layers
     that `layer_types` gives a window, as in Ministral-8B, and then refuses to start.
     """
     try:
@@ -371,16 +371,6 @@ def _cache_arguments(model: Path) -> list[str]:
     if config.get("model_type") == "mistral" and config.get("layer_types"):
         return ["--disable-hybrid-swa-memory"]
     return []
-
-
-def _expected_hash(rollout: RolloutSection, on_cpu: bool) -> EngineHash:
-    """Return the hash function with which serving predicts the checksums of the job's engines."""
-    if rollout.engine_python or rollout.external_urls:
-        # Serving cannot know which SGLang these engines run, and its patches may not reach them.
-        return stock_hash(None, on_cpu=on_cpu)
-    if on_cpu:
-        return gpu_hash_on_cpu
-    return stock_hash(versions.installed("sglang"), on_cpu=False)
 
 
 def fingerprint(command: Sequence[str]) -> str:

@@ -1,4 +1,4 @@
-"""Parses the server-sent events of SGLang 0.5.23's /generate."""
+"""Parses the server-sent events of SGLang's /generate."""
 
 from __future__ import annotations
 

@@ -89,4 +89,4 @@ class Bye(msgspec.Struct, tag=True):
 
 def layout_name(layout: EngineLayout) -> str:
     """Engines with the same arguments and this name report the same checksums."""
-    return f"{layout.dtype}, {layout.ranks} rank(s), {layout.hash.__name__}"
+    return f"{layout.dtype}, {layout.ranks} rank(s), on {'CPUs' if layout.on_cpu else 'GPUs'}"

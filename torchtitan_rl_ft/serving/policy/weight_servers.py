@@ -419,7 +419,7 @@ async def _commit(
     If the copy is then complete, the answer has the checksums that engines must report for the
     `layouts`. With no `chunks`, the server also verifies the copy.
     """
-    plain = [(x.dtype, x.ranks, x.hash.__name__) for x in plain_layouts(layouts)]
+    plain = [(x.dtype, x.ranks, x.on_cpu) for x in plain_layouts(layouts)]
     commit = Commit(id, manifest, chunks, plain)
     limit_s = scaled_s(WORK_LIMIT_S, manifest.nbytes)
     return await server.call_across_restarts(lambda: commit, Committed, limit_s)

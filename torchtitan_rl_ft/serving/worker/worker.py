@@ -189,7 +189,7 @@ def _predicted(layout: EngineLayout, offer: m.Offer, folder: RunFolder) -> Engin
     raise ConfigError(
         "this job proves an engine's weights by comparing its checksums with those of its own "
         f"engines ({offer.layout}), and this machine's would differ ({m.layout_name(layout)}): use "
-        "the job's kind of device and its release of SGLang"
+        "the job's kind of device"
     )
 
 

@@ -17,7 +17,6 @@ from aiohttp import web
 from torchtitan_rl_ft.base.concurrency.tasks import in_background
 from torchtitan_rl_ft.base.rpc.server import RequestError
 from torchtitan_rl_ft.weights.chunk_stream import CHUNKS_ROUTE
-from torchtitan_rl_ft.weights.engine_hashes import ENGINE_HASHES
 from torchtitan_rl_ft.weights.image import WEIGHTS_FILE
 from torchtitan_rl_ft.weights.manifest import Manifest
 from torchtitan_rl_ft.weights.proof import EngineLayout, derive_proof
@@ -133,7 +132,7 @@ class WeightServerApp:
     def _commit(self, request: m.Commit, manifest: Manifest) -> m.Committed:
         buffer = self._store.commit(request.id, manifest, request.chunks)
         self._store.abandon_before(request.id)
-        layouts = [EngineLayout(d, ranks, ENGINE_HASHES[h]) for d, ranks, h in request.layouts]
+        layouts = [EngineLayout(*fields) for fields in request.layouts]
         if not buffer.complete:
             return m.Committed(buffer.describe(), [])
         image = buffer.memory.data

@@ -110,8 +110,8 @@ class Commit(msgspec.Struct):
     id: str
     manifest: Manifest | str
     chunks: list[int]
-    layouts: list[tuple[str, int, str]] = []
-    """The dtype, rank count and hash function of each kind of engine."""
+    layouts: list[tuple[str, int, bool]] = []
+    """For each kind of engine: its dtype, its rank count, and whether it runs on a CPU."""
 
 
 class Committed(msgspec.Struct):
