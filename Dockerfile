@@ -6,7 +6,7 @@
 # See "Container image" in docs/reference/install.md.
 
 # The CUDA version of the locked torch. SGLang compiles kernels when it starts, so it needs `devel`.
-FROM nvidia/cuda:13.0.3-devel-ubuntu24.04
+FROM nvidia/cuda:13.2.2-devel-ubuntu24.04
 
 # bubblewrap: the sandbox of the reward `code`.
 # g++, python3-dev: SGLang and Triton compile code at run time.

@@ -97,7 +97,7 @@ sglang/srt/managers/detokenizer_manager.py event_loop sock_recv
 sglang/srt/managers/load_snapshot.py shm_path_for
 sglang/srt/managers/mm_utils.py get_embedding_and_mask
 sglang/srt/managers/req.py _compute_max_prefix_len
-sglang/srt/managers/scheduler_components/prefill_admission.py add_one_req deterministic_cuts_on_grid
+sglang/srt/managers/scheduler_components/prefill_admission.py add_one_req
 sglang/srt/managers/scheduler.py on_idle process_input_requests run_batch run_event_loop
     init_model_config
 sglang/srt/managers/scheduler_components/weight_updater.py check_weights _export_static_state
@@ -105,8 +105,7 @@ sglang/srt/managers/scheduler_components/weight_updater.py check_weights _export
 sglang/srt/managers/tokenizer_control_mixin.py check_weights
 sglang/srt/managers/tokenizer_manager.py handle_loop init_model_config _tokenize_one_request
     _send_batch_request
-sglang/srt/model_executor/model_runner_components/load_model_utils.py
-    UNBALANCED_MODEL_LOADING_TIMEOUT_S
+sglang/srt/mem_cache/prefill_plan.py _cut_grid
 sglang/srt/model_executor/weight_checker.py _compute_checksum
 sglang/srt/models/deepseek_common/attention_forward_methods/forward_mla.py torch
 sglang/srt/models/deepseek_v2.py F
@@ -119,6 +118,7 @@ sglang/srt/models/qwen3_5.py _GDN_FUSED_QKVZBA_RATIOS fused_sigmoid_mul forward
 sglang/srt/runtime_context.py get_buffer
 sglang/srt/utils/device.py get_free_cpu_memory
 sglang/srt/utils/torch_memory_saver_adapter.py create
+sglang/srt/weight_cache/coordinator.py sync_ranks
 starlette/requests.py _body
 nixl_cu13/_api.py create_backend nixlAgent
 torch/_C/_distributed_c10d.pyi _C _timeout _device_types _get_backend

@@ -97,8 +97,12 @@ def test_a_scheduler_leaves_the_limit_of_a_start_to_the_job():
     code = """if True:
         import runpy
         runpy.run_module("torchtitan_rl_ft.models.platform.sglang_server", run_name="__mp_main__")
-        from sglang.srt.model_executor.model_runner_components import load_model_utils
-        print(load_model_utils.UNBALANCED_MODEL_LOADING_TIMEOUT_S)"""
+        from unittest.mock import MagicMock
+        from sglang.srt.weight_cache import coordinator
+        coordinator.dist = dist = MagicMock()
+        with coordinator.sync_result(group=MagicMock(world_size=2)):
+            pass
+        print(int(dist.monitored_barrier.call_args.kwargs["timeout"].total_seconds()))"""
     assert int(subprocess.check_output([sys.executable, "-c", code]).split()[-1]) >= 86400
 
 

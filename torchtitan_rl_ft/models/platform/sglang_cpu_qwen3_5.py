@@ -43,7 +43,7 @@ def declare_operators() -> None:
 def install() -> None:
     os.environ["SGLANG_MAMBA_CONV_DTYPE"] = "float32"  # otherwise bfloat16, whatever --dtype says
     from sglang.srt.layers.attention.linear.gdn_backend import GDNAttnBackend
-    from sglang.srt.managers.scheduler_components import prefill_admission
+    from sglang.srt.mem_cache import prefill_plan
     from sglang.srt.models import qwen2_moe, qwen3_5
 
     attention = qwen3_5.Qwen3_5AttentionDecoderLayer
@@ -57,7 +57,7 @@ def install() -> None:
     patch(qwen2_moe, "fused_gate_sigmoid_mul_add", _add_shared_expert)
     # SGLang cuts a prefill only at multiples of 64 tokens, the chunks of its own kernel. The
     # recurrence here gives the same result for any cut.
-    patch(prefill_admission, "deterministic_cuts_on_grid", lambda tree_cache: False)
+    patch(prefill_plan, "_cut_grid", lambda tree_cache: (1, prefill_plan.GridPolicy.PREFERRED))
 
 
 def _linear_attention(

@@ -16,6 +16,8 @@ import os
 import socket
 import sys
 from collections.abc import Generator, Sequence
+from datetime import timedelta
+from functools import partial
 from typing import Any
 
 if __package__:
@@ -49,7 +51,7 @@ LOOPBACK = "127.0.0.1"
 REFUSED = 2
 """The exit code of a command line that SGLang's parser rejects."""
 
-LOAD_WAIT_S = 7 * 86400
+LOAD_WAIT = timedelta(days=7)
 
 
 def serve(argv: Sequence[str]) -> None:
@@ -148,9 +150,9 @@ def release_attention_workspace() -> None:
 def wait_for_slow_ranks() -> None:
     """Leave it to `rollout.engine_start_timeout_s` how long a start may take. SGLang's ranks wait
     only 480 s for one that still reads the model, as on a host without it in its page cache."""
-    from sglang.srt.model_executor.model_runner_components import load_model_utils
+    from sglang.srt.weight_cache import coordinator
 
-    patch(load_model_utils, "UNBALANCED_MODEL_LOADING_TIMEOUT_S", LOAD_WAIT_S)
+    patch(coordinator, "sync_ranks", partial(coordinator.sync_ranks, timeout=LOAD_WAIT))
 
 
 def compile_checksums_at_start() -> None:
