@@ -22,6 +22,7 @@ from torchtitan_rl_ft.models.platform.patching import patch
 from torchtitan_rl_ft.models.titan_moe import RepeatableDispatcher
 from torchtitan_rl_ft.trainer.checkpoint import memory_snapshot
 from torchtitan_rl_ft.trainer.group_link import GroupLink
+from torchtitan_rl_ft.trainer.guards import state_hashes
 from torchtitan_rl_ft.trainer.guards.rerun import Rerun, Ruling
 from torchtitan_rl_ft.trainer.losses import reference
 from torchtitan_rl_ft.trainer.publishing import uploads
@@ -106,6 +107,7 @@ def host_memory():
     patch(memory_snapshot, "available_bytes", lambda: PLENTY)
     patch(server_memory, "free_bytes", lambda _: PLENTY)
     patch(shard_writer, "_copy", lambda *_: None)
+    patch(state_hashes, "_kernel_works", lambda _: True)  # no kernel has a result here
     patch(manifest, "xxh3_128_hexdigest", lambda _: "0" * 32)
     patch(reference, "dcp", SimpleNamespace(load=lambda *_, **__: None))
     patch(carried, "weight_files", lambda folder: [f.name for f in folder.glob("*.safetensors")])
