@@ -36,7 +36,8 @@ def publish(device):
 
 (expected, _), (found, counts) = publish("cpu"), publish("cuda")
 assert found == expected
-assert (counts.synchronizations, counts.pageable) == (3, 0), counts  # two batches, and the adapter
+# The copies of a null GPU end at once, so only the adapter is waited for.
+assert (counts.synchronizations, counts.pageable) == (1, 0), counts
 """
 
 

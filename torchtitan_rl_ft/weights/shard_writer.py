@@ -1,8 +1,8 @@
 """Writes a rank's shards into a version's safetensors file (its *image*), as a `ShardPlan` says.
 
 `write_shards` writes into shared memory, and `store_shards` serves exports and versions on disk.
-Both cut the shards into chunks and cast each chunk on its own device. Threads on the host then
-write the chunks. In shared memory, each chunk is also hashed, and checked for NaN and infinity.
+Both cut the shards into chunks, and cast them in batches on their own device. Threads on the host
+then write the chunks. In shared memory, each is also hashed, and checked for NaN and infinity.
 """
 
 from __future__ import annotations
@@ -10,7 +10,8 @@ from __future__ import annotations
 import functools
 import itertools
 import math
-from collections.abc import Callable, Iterator, Mapping
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
 from typing import NamedTuple, TypeVar
@@ -19,7 +20,7 @@ import numpy as np
 import torch
 from torch.distributed.tensor import DTensor
 
-from torchtitan_rl_ft.models.platform.copies import on_host
+from torchtitan_rl_ft.models.platform.copies import Download
 from torchtitan_rl_ft.weights.manifest import CHUNK_BYTES, HASH_THREADS, Chunk
 from torchtitan_rl_ft.weights.shards import DTYPES, Part, ShardPlan, local_tensor
 
@@ -58,9 +59,42 @@ class _Place(NamedTuple):
 
     tensor: str
     start: int
-    total: torch.Tensor | None
-    """The sum of the chunk's values, if a GPU has computed it. A finite sum saves the host from
-    checking the values for NaN and infinity."""
+    dtype: torch.dtype
+    """The tensor's dtype in that file."""
+
+    known_finite: bool = False
+    """Whether a GPU has found the values finite, which saves the host from checking them."""
+
+
+_Piece = tuple[_Place, torch.Tensor]
+"""A chunk and its values."""
+
+
+class _Batch:
+    """Chunks on their way to the host, in the file's dtype. They share that dtype and a device.
+
+    A GPU packs them into one tensor, so that a few launches cast, check and copy them all.
+    """
+
+    def __init__(self, pieces: list[_Piece]) -> None:
+        self._places = [place for place, _ in pieces]
+        sources, dtype = [values for _, values in pieces], self._places[0].dtype
+        self._sizes, self._packed = [len(source) for source in sources], sources[0].is_cuda
+        if self._packed:
+            packed = sources[0].new_empty(sum(self._sizes), dtype=dtype)
+            torch._foreach_copy_(packed.split(self._sizes), sources)
+            self.download = Download(packed, packed.sum(dtype=torch.float32))
+        else:
+            self.download = Download(*(source.to(dtype) for source in sources))
+
+    def pieces(self) -> list[_Piece]:
+        """Wait for the chunks."""
+        if not self._packed:
+            return list(zip(self._places, self.download.result(), strict=True))
+        packed, total = self.download.result()
+        finite = math.isfinite(total)
+        places = (place._replace(known_finite=finite) for place in self._places)
+        return list(zip(places, packed.split(self._sizes), strict=True))
 
 
 def write_shards(
@@ -79,10 +113,10 @@ def write_shards(
     Args:
         image: The mapped file. If it is None, this rank writes nothing, but joins the all-gathers.
         buffer_bytes: The most bytes of gathered tensors that exist at a time, unless one tensor is
-            larger. A GPU's chunks are copied to pinned memory in batches of half this size, while
-            threads write the previous batch.
+            larger. Chunks are cast in batches of half this size. A GPU copies a batch to pinned
+            memory while threads write an earlier one.
         merge: Maps tensors to the values to write, for example by merging a LoRA adapter.
-        on_progress: Is called after each written chunk and each gathered tensor.
+        on_progress: Is called after each wait for a chunk, each batch and each gathered tensor.
         abandoned: Returns True if the version is no longer wanted. The remaining chunks are then
             skipped.
     """
@@ -131,21 +165,20 @@ def _map_chunks(
     If `write` is None, only join the all-gathers.
     """
 
-    def cut(part: Part, source: torch.Tensor) -> Iterator[tuple[_Place, torch.Tensor]]:
-        """Yield the chunks of `part`, taken from `source` and cast to the file's dtype."""
+    def cut(part: Part, source: torch.Tensor) -> Iterator[_Piece]:
+        """Yield the chunks of `part`, as views of `source`."""
         values = source.reshape(-1)[part.local : part.local + part.run[1] - part.run[0]]
         if write is None or not values.numel() or abandoned():
             return
         dtype = _TORCH_DTYPES[plan.image.tensors[part.name].dtype]
-        pieces = (piece.to(dtype) for piece in values.split(CHUNK_BYTES // dtype.itemsize))
+        pieces = values.split(CHUNK_BYTES // dtype.itemsize)
         for piece, start in zip(pieces, itertools.count(part.start, CHUNK_BYTES)):
-            total = piece.sum().to("cpu", non_blocking=True) if piece.is_cuda else None
-            yield _Place(part.name, start, total), piece
+            yield _Place(part.name, start, dtype), piece
 
     def merged_shard(name: str) -> torch.Tensor:
         return local_tensor(merge({name: tensors[name]})[name])
 
-    def pieces() -> Iterator[tuple[_Place, torch.Tensor]]:
+    def pieces() -> Iterator[_Piece]:
         """Yield the chunks of this rank's own shards, and then those of the gathered tensors."""
         for part in plan.own:
             if abandoned():
@@ -163,16 +196,46 @@ def _map_chunks(
         for pending in writes:
             if abandoned() and pending.cancel():
                 continue
+            waits = not pending.done()
             results.append(pending.result())
-            on_progress()
+            if waits or pending is writes[-1]:  # a report takes longer than a small chunk
+                on_progress()
 
     with ThreadPoolExecutor(HASH_THREADS, thread_name_prefix="write") as threads:
-        for batch in on_host(pieces(), buffer_bytes // 2):
+        for batch in _on_host(pieces(), buffer_bytes // 2):
             assert write is not None
             finish_writes()
             writes = [threads.submit(write, *piece) for piece in batch]
         finish_writes()
     return results
+
+
+def _on_host(pieces: Iterable[_Piece], batch_bytes: int) -> Iterator[list[_Piece]]:
+    """Yield the chunks in batches, on the host and in the file's dtype. The next batch is queued on
+    a GPU before the host waits for one, so that the link between them stays busy."""
+    queued: deque[_Batch] = deque()
+    for batch in _batches(pieces, batch_bytes):
+        queued.append(batch)
+        if len(queued) > 1 or batch.download.ready():
+            yield queued.popleft().pieces()
+    for batch in queued:
+        yield batch.pieces()
+
+
+def _batches(pieces: Iterable[_Piece], batch_bytes: int) -> Iterator[_Batch]:
+    """Start a batch whenever the next chunk would take it beyond `batch_bytes`, before or after the
+    cast, or has another device or dtype."""
+    waiting: list[_Piece] = []
+    nbytes, kind = 0, None
+    for place, values in pieces:
+        size = len(values) * max(values.itemsize, place.dtype.itemsize)
+        if waiting and (nbytes + size > batch_bytes or kind != (values.device, place.dtype)):
+            yield _Batch(waiting)
+            waiting, nbytes = [], 0
+        waiting.append((place, values))
+        nbytes, kind = nbytes + size, (values.device, place.dtype)
+    if waiting:
+        yield _Batch(waiting)
 
 
 def _write_chunk(image: memoryview, place: _Place, values: torch.Tensor) -> tuple[Chunk, bool]:
@@ -182,8 +245,7 @@ def _write_chunk(image: memoryview, place: _Place, values: torch.Tensor) -> tupl
     """
     end = place.start + values.nbytes
     _copy(values, image[place.start : end])
-    known_finite = place.total is not None and math.isfinite(place.total)
-    return Chunk.of(image, place.start, end, place.tensor), known_finite or is_finite(values)
+    return Chunk.of(image, place.start, end, place.tensor), place.known_finite or is_finite(values)
 
 
 def _copy(values: torch.Tensor, target: memoryview) -> None:
