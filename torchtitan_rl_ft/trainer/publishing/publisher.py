@@ -135,17 +135,21 @@ class PolicyPublisher:
             RoleUnreachable: Serving or a weight server is not available. The caller may try again.
             RoleRefused: Serving rejected the version.
         """
-        fields = self._unannounced.pop(version, None) or self._write(version, on_progress)
+        factors = self._lora.factors() if self._lora is not None else None
+        fields = self._unannounced.pop(version, None) or self._write(version, factors)
         self._unannounced.clear()
         self._after_write()
         try:
-            return self._announcer.announce(version, **fields)
+            number = self._announcer.announce(version, **fields)
         except RoleUnreachable:
             # Serving may still be reading the folder, so a retry must announce it again instead of
             # rewriting it.
             if "path" in fields:
                 self._unannounced[version] = fields
             raise
+        if factors and self._settings.keeps_adapters:  # the engines load the version meanwhile
+            ask_slowly(self._link, lambda: self._store_adapter(version, factors), on_progress)
+        return number
 
     def copy(self, version: Version) -> None:
         """Write a version that another group publishes into this node's weight server.
@@ -186,18 +190,12 @@ class PolicyPublisher:
         trained = self._settings.trained
         return getattr(torch, narrowed(trained, self.engine_dtype())) if trained else None
 
-    def _write(self, version: Version, on_progress: Callable[[], None]) -> dict[str, Any]:
+    def _write(self, version: Version, factors: Factors | None) -> dict[str, Any]:
         """Write the version, and return the keyword arguments for `Announcer.announce`."""
         dtype, tensors = self._dtype(), self._weights.tensors()
-        factors = self._lora.factors() if self._lora is not None else None
         merge = _merging(factors, dtype) if factors else None
-        if self._settings.transport == "nixl":
-            fields = self._upload(version, tensors, dtype, merge)
-        else:
-            fields = self._write_folder(version, tensors, dtype, merge)
-        if factors and self._settings.keeps_adapters:
-            ask_slowly(self._link, lambda: self._store_adapter(version, factors), on_progress)
-        return fields
+        write = self._upload if self._settings.transport == "nixl" else self._write_folder
+        return write(version, tensors, dtype, merge)
 
     def _store_adapter(self, version: Version, factors: Factors) -> None:
         """Store the version's LoRA adapter in the run folder, for users to read."""
