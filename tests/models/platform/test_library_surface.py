@@ -107,6 +107,7 @@ sglang/srt/managers/tokenizer_manager.py handle_loop init_model_config _tokenize
     _send_batch_request
 sglang/srt/mem_cache/prefill_plan.py _cut_grid
 sglang/srt/model_executor/weight_checker.py _compute_checksum
+sglang/srt/model_loader/loader.py buffered_multi_thread_safetensors_weights_iterator
 sglang/srt/models/deepseek_common/attention_forward_methods/forward_mla.py torch
 sglang/srt/models/deepseek_v2.py F
 sglang/srt/models/gemma4_causal.py __init__ _is_cpu
@@ -145,7 +146,7 @@ torch/distributed/tensor/debug/__init__.py _clear_sharding_prop_cache
 torch/distributed/tensor/placement_types.py _StridedShard _StridedShardOffsetMode
     _local_shard_size_and_offset
 torch/lib/libtorch_python.so _swap_data_ptr_ _dump_fr_trace _dump_nccl_trace _foreach_norm
-    _foreach_mul_
+    _foreach_mul_ _foreach_copy_
 torch.distributed:ProcessGroupGloo._Options _Options _devices _threads
 torch/utils/_pytree.py _pytree
 PIL/Image.py _im
