@@ -146,7 +146,12 @@ def build_loop(
     recovery = Recovery(
         restore=learner.restore, group=group, ledger=ledger, guards=guards, flight=rank.flight
     )
-    transport, dumps = rank.transport(learner.state_check.verify), None
+
+    def after_write() -> None:
+        ledger.phases.count_phase_so_far("write_weights")
+        learner.state_check.verify()
+
+    transport, dumps = rank.transport(after_write), None
     if template := config.rollout.save_debug_train_data:
         cap = config.loss.ratio_cap
         dumps = TrainDumps(template, rank.run_folder, cap, rank.events, rank.fence)

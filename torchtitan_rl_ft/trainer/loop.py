@@ -308,7 +308,7 @@ class Loop:
         self.state.advance(record, work.batch.n_tokens)
 
         metrics = step_metrics(work, outcome, result.grad_norm, learning_rates, self.phases.lap())
-        metrics |= guard_metrics | self.witness.gaps.metrics()
+        metrics |= guard_metrics | self.witness.gaps.metrics() | self.phases.part_metrics()
         self.model.committed(metrics)
         if self.watch is not None and work.quorum.rank == 0:
             self.watch.observe(work.step, metrics["logprob_diff/mean"])

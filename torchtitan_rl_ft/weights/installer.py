@@ -55,11 +55,17 @@ class WeightTarget(Protocol):
 @dataclass(frozen=True)
 class Installed:
     """The seconds that an install spent on loading, on checking the checksums, and in total with
-    generation suspended."""
+    generation suspended.
+
+    `flush_s` is the part of `load_s` that took back and emptied the cache after the load, and
+    `predict_s` the part of `prove_s` that waited for the expected checksums.
+    """
 
     load_s: float
     prove_s: float
     paused_s: float
+    flush_s: float = 0.0
+    predict_s: float = 0.0
 
 
 class Installer:
@@ -118,19 +124,23 @@ class Installer:
             before = history.proved
             digest_before = history.digest
         await engine.load(str(path), numbered.number, self.flushes and has_cache, left_s())
+        read = clock.real()
         await engine.resume_memory(tuple(engine.released), left_s())
         if self.flushes:
             await engine.flush(left_s())
         loaded = clock.real()
         try:
-            await _prove(engine, numbered.number, proof, before, digest_before, left_s, history)
+            predict_s = await _prove(
+                engine, numbered.number, proof, before, digest_before, left_s, history
+            )
         except InstallFailed:
             # If the files are damaged, this raises an error that blames them instead of the engine.
             await self._transport.verify(numbered, left_s())
             raise
         proved = clock.real()
         await engine.resume(left_s())
-        return Installed(loaded - paused, proved - loaded, clock.real() - fetched)
+        paused_s = clock.real() - fetched
+        return Installed(loaded - paused, proved - loaded, paused_s, loaded - read, predict_s)
 
     async def verify(self, numbered: NumberedVersion) -> None:
         """Hash the version's files. Raise WeightsInvalid or TransportFailed on damage."""
@@ -181,11 +191,12 @@ async def _prove(
     digest_before: str | None,
     left_s: Callable[[], float],
     history: ChecksumHistory | None = None,
-) -> None:
+) -> float:
     """Raise InstallFailed unless the engine reports version `number` and passes `proof`.
 
-    If the version is still being verified, wait for the expected checksums. Raise WeightsInvalid if
-    that verification fails, and TransportFailed if it does not end in time.
+    If the version is still being verified, wait for the expected checksums, and return the seconds
+    of that wait. Raise WeightsInvalid if that verification fails, and TransportFailed if it does
+    not end in time.
 
     Args:
         before: The engine's checksums before the load.
@@ -195,6 +206,7 @@ async def _prove(
     if held != number:
         raise InstallFailed(f"the engine reports version {held}, not {number}")
     shown = await engine.checksums(left_s())
+    shown_s = clock.real()
     try:
         async with asyncio.timeout(left_s()):
             await proof.derived()
@@ -209,3 +221,4 @@ async def _prove(
     history.blank = ()
     if proof.tower:
         history.towers[proof.tower] = shown
+    return clock.real() - shown_s

@@ -602,11 +602,14 @@ class Fetch(TypedEvent, frozen=True):
 
 
 class Install(TypedEvent, frozen=True):
-    """An engine loaded and verified a version."""
+    """An engine loaded and verified a version. Emptying its cache (`flush_ms`) is part of
+    `load_ms`, and waiting for the expected checksums (`predict_ms`) is part of `prove_ms`."""
 
     load_ms: float = 0.0
     prove_ms: float = 0.0
     paused_ms: float = 0.0
+    flush_ms: Info[float] = None
+    predict_ms: Info[float] = None
     slot: Info[int] = None
     proof: Names[Info[str]] = None
     transport: Names[Info[str]] = None

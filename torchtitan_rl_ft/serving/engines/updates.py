@@ -283,5 +283,7 @@ def _mark_serving(engine: Engine, target: Target, took: Installed, shared: Share
         load_ms=round(took.load_s * 1000, 1),
         prove_ms=round(took.prove_s * 1000, 1),
         paused_ms=round(took.paused_s * 1000, 1),
+        flush_ms=round(took.flush_s * 1000, 1),
+        predict_ms=round(took.predict_s * 1000, 1),
     )
     engine.move(EngineState.SERVING, f"holds version {numbered.number}, proved by checksum")

@@ -230,7 +230,8 @@ class ChecksumCheck(StateCheck):
         self._rehearsed = bool(expected)
         yield
         whole = thorough or self._cheap_optimizer or self._optimizer_due(step)
-        self._current = self._measure(with_optimizer=whole) if last or thorough else {}
+        with self._timed():
+            self._current = self._measure(with_optimizer=whole) if last or thorough else {}
         if hash_each(tensor for tensor, _ in expected) != [value for _, value in expected]:
             self._doubted = True
         if last:
@@ -363,10 +364,17 @@ class ChecksumCheck(StateCheck):
         """Hash this rank's tensors, and store the names of those that differ from their checksums
         in `_changed`."""
         if self._current and not self._changed:
-            expected = self._current | self._frozen
-            live = self._tensors(with_optimizer=with_optimizer)
-            found = _checksums({name: t for name, t in live.items() if name in expected})
-            self._changed = differing([found, expected]) or self._state.tower_changes()
+            with self._timed():
+                expected = self._current | self._frozen
+                live = self._tensors(with_optimizer=with_optimizer)
+                found = _checksums({name: t for name, t in live.items() if name in expected})
+                self._changed = differing([found, expected]) or self._state.tower_changes()
+
+    @contextlib.contextmanager
+    def _timed(self) -> Generator[None]:
+        started_s = time.monotonic()
+        yield
+        self._ledger.phases.count_part("checksums", time.monotonic() - started_s)
 
     def _measure(self, *, with_optimizer: bool) -> Checksums:
         optimizer = self._state.optimizer() if with_optimizer else {}

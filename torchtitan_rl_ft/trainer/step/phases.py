@@ -22,6 +22,7 @@ class PhaseClock:
         self._events, self._file, self.heartbeat = events, file, heartbeat
         self._since_s = time.monotonic()
         self._seconds: defaultdict[str, float] = defaultdict(float)
+        self._parts: defaultdict[str, float] = defaultdict(float)
 
     def enter(self, phase: str) -> None:
         """Enter a phase of the next step. Entering the current phase again reports progress."""
@@ -37,6 +38,19 @@ class PhaseClock:
         """Count the last `seconds` under `name`. The phase and its time limit go on."""
         self._since_s += seconds
         self._seconds[name] += seconds
+
+    def count_part(self, name: str, seconds: float) -> None:
+        """Add `seconds` to a kind of work, whose time also stays in that of its phases."""
+        self._parts[name] += seconds
+
+    def count_phase_so_far(self, name: str) -> None:
+        """Call `count_part` for the time since the current phase began."""
+        self.count_part(name, time.monotonic() - self._since_s)
+
+    def part_metrics(self) -> dict[str, float]:
+        """Return the seconds of each part since the last call, as metrics."""
+        parts, self._parts = self._parts, defaultdict(float)
+        return {f"perf/{name}_s": seconds for name, seconds in parts.items()}
 
     def lap(self) -> dict[str, float]:
         """Seconds per phase since the last call, including the current phase."""
