@@ -13,6 +13,9 @@ from blake3 import blake3
 
 _TORCH_DTYPES = {"F32": "torch.float32", "F16": "torch.float16", "BF16": "torch.bfloat16"}
 
+THREAD_BYTES, MAX_THREADS = 32 << 20, 8
+"""A large parameter gets several threads, because an embedding can be a quarter of the model."""
+
 
 def predict_checksum(chunks: Iterable[Any], dtype: str, shape: Sequence[int]) -> str:
     """Return the 16 hexadecimal digits that an engine reports for a parameter.
@@ -21,9 +24,10 @@ def predict_checksum(chunks: Iterable[Any], dtype: str, shape: Sequence[int]) ->
         chunks: The parameter's bytes, in order.
         dtype: The parameter's dtype, by its name in safetensors.
     """
-    content = blake3()
-    for chunk in chunks:
-        content.update(memoryview(chunk).cast("B"))
+    views = [memoryview(chunk).cast("B") for chunk in chunks]
+    content = blake3(max_threads=min(MAX_THREADS, 1 + sum(map(len, views)) // THREAD_BYTES))
+    for view in views:
+        content.update(view)
     sizes = _frame(b"tuple", *(_frame(b"int", b"%d" % size) for size in shape))
     tensor = _frame(b"tensor", _TORCH_DTYPES[dtype].encode(), sizes, content.digest())
     return blake3(b"sglang-mm-structured-identity-v1" + tensor).hexdigest(8)
