@@ -106,7 +106,7 @@ sglang/srt/managers/tokenizer_control_mixin.py check_weights
 sglang/srt/managers/tokenizer_manager.py handle_loop init_model_config _tokenize_one_request
     _send_batch_request
 sglang/srt/mem_cache/prefill_plan.py _cut_grid
-sglang/srt/model_executor/weight_checker.py _compute_checksum
+sglang/srt/model_executor/weight_checker.py _compute_checksum _hash_tensor _get_model
 sglang/srt/model_loader/loader.py buffered_multi_thread_safetensors_weights_iterator
 sglang/srt/models/deepseek_common/attention_forward_methods/forward_mla.py torch
 sglang/srt/models/deepseek_v2.py F

@@ -23,6 +23,7 @@ from typing import Any
 if __package__:
     from torchtitan_rl_ft.models.platform import (
         sglang_buffers,
+        sglang_checksums,
         sglang_keys,
         sglang_nixl,
         sglang_pulse,
@@ -35,6 +36,7 @@ if __package__:
     from torchtitan_rl_ft.models.platform.sglang_served_model import import_only_served_model
 else:  # run by path, by an interpreter that may lack this package
     import sglang_buffers  # type: ignore[import-not-found]
+    import sglang_checksums  # type: ignore[import-not-found]
     import sglang_keys  # type: ignore[import-not-found]
     import sglang_nixl  # type: ignore[import-not-found]
     import sglang_pulse  # type: ignore[import-not-found]
@@ -189,4 +191,5 @@ elif __name__ == "__mp_main__":  # a scheduler that SGLang spawned
     compile_checksums_at_start()  # it wraps the pulse, which must not see that as a stall
     wait_for_slow_ranks()
     sglang_buffers.load_from_pinned_buffers()
+    sglang_checksums.hash_parameters_together()
     end_fast_imports()
