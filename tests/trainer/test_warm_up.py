@@ -21,7 +21,7 @@ from torchtitan_rl_ft.trainer.losses.batching import MicroBatcher
 from torchtitan_rl_ft.trainer.losses.packed_loss import packed_loss
 from torchtitan_rl_ft.trainer.losses.packing import pack, plan_rows
 from torchtitan_rl_ft.trainer.losses.policy_loss import PolicyLoss
-from torchtitan_rl_ft.trainer.losses.warm_up import warm_up_rows
+from torchtitan_rl_ft.trainer.losses.warm_up import tuning_length, warm_up_rows
 from torchtitan_rl_ft.trainer.model_spec import build_model_spec
 
 pytestmark = pytest.mark.extended
@@ -129,3 +129,10 @@ def test_real_routing_runs_the_graph_of_the_warm_up(tmp_path):
         m.layers["0"].moe.routed_experts.inner_experts.w1_EFD for m in (model, fresh)
     )
     assert (found.grad - expected.grad).norm() < 0.1 * expected.grad.norm()
+
+
+@pytest.mark.parametrize(
+    ("rows", "limit", "length"), [(1, 0, 1024), (32, 0, 8192), (32, 8192, 2048), (32, 512, 1024)]
+)
+def test_kernels_are_tuned_for_a_quarter_of_a_micro_batch_or_one_sample(rows, limit, length):
+    assert tuning_length(MicroBatcher(rows=rows, seq_len=1024, limit=limit)) == length

@@ -66,7 +66,7 @@ from torchtitan_rl_ft.trainer.losses.reference import (
 )
 from torchtitan_rl_ft.trainer.losses.row_shapes import build_batcher
 from torchtitan_rl_ft.trainer.losses.rows import MicroBatch
-from torchtitan_rl_ft.trainer.losses.warm_up import warm_up_rows
+from torchtitan_rl_ft.trainer.losses.warm_up import tuning_length, warm_up_rows
 from torchtitan_rl_ft.trainer.memory import alarm
 from torchtitan_rl_ft.trainer.memory.savings import MemorySaver
 from torchtitan_rl_ft.trainer.model import trained_parameters
@@ -273,14 +273,19 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
     def _warm_up(self) -> None:
         """Compile and initialize lazily now, while no other group waits for this one."""
         config, phase = self.config, heartbeat.begin(self.run_folder.phases)
-        compiles = config.compile.enable or self.device.type != "cpu"  # FlexAttention always does
-        if self.device.type != "cpu":
+        on_gpu = self.device.type != "cpu"
+        longest = None
+        if on_gpu and config.compile.enable:
+            longest = tuning_length(self.batcher)
+        elif on_gpu or config.compile.enable:  # FlexAttention is always compiled
+            longest = config.training.seq_len
+        if on_gpu:
             compiling.prepare_for_gpus(deterministic=config.debug.deterministic)
         random_state = RandomState(self.link.rank, self.device)
         before = random_state.state_dict()
 
         def passes() -> None:
-            for row in warm_up_rows(self.batcher, config.training.seq_len if compiles else None):
+            for row in warm_up_rows(self.batcher, longest):
                 phase.enter("warm_up")
                 if config.rl.updates_per_batch > 1:
                     self.logprobs(row)

@@ -11,6 +11,15 @@ from torchtitan_rl_ft.trainer.losses.batching import MicroBatcher
 from torchtitan_rl_ft.trainer.losses.rows import CHANNELS, MicroBatch
 
 
+def tuning_length(batcher: MicroBatcher) -> int:
+    """The length of row for which a GPU's compiled layers and loss are tuned.
+
+    For short rows Inductor splits reductions, such as the softmax, which slows down long ones. A
+    quarter of a micro-batch avoids that, and fits wherever the job has a chance to.
+    """
+    return max(batcher.seq_len, batcher.limited(batcher.rows * batcher.seq_len) // 4)
+
+
 def warm_up_rows(batcher: MicroBatcher, longest: int | None) -> Iterator[MicroBatch]:
     """A row of about `longest` tokens unless that is None, and then the shortest row.
 
