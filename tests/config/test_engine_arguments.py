@@ -137,7 +137,7 @@ READ = [
     *("--quantization", "--load-format", "--json-model-override-args", "--quantize-and-serve"),
     *("--modelopt-quant", "--modelopt-checkpoint-restore-path", "--context-length"),
     *("--speculative-algorithm", "--speculative-draft-model-path", "--api-key", "--admin-api-key"),
-    *("--base-gpu-id", "--gpu-id-step", "--dtype", "--enable-dp-attention"),
+    *("--base-gpu-id", "--gpu-id-step", "--dtype"),
     *("--enable-dp-lm-head", "--moe-a2a-backend"),
 ]
 

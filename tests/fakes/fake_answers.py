@@ -1,4 +1,4 @@
-"""What SGLang 0.5.23 tells of a sample, message by message, in its own shapes."""
+"""What SGLang tells of a sample, message by message, in its own shapes."""
 
 from __future__ import annotations
 

@@ -20,17 +20,13 @@ class Memory:
         self._backup = backup
         self.released: set[str] = set()
 
-    def release(self, tags: list[str] | None, *, idle: bool) -> None:
-        if not idle:
-            raise MemoryMisused("release_memory_occupation should be called only when idle")
+    def release(self, tags: list[str] | None) -> None:
         self.released |= set(tags or TAGS)
 
     def resume(self, tags: list[str] | None, wipe: Callable[[], None]) -> None:
-        for tag in tags or TAGS:
-            if tag not in self.released:
-                raise MemoryMisused(f"{tag} was not released")
-            self.released.remove(tag)
-        if "weights" in (tags or TAGS) and not self._backup:
+        resumed = self.released & set(tags or TAGS)
+        self.released -= resumed
+        if "weights" in resumed and not self._backup:
             wipe()
 
     def need(self, *tags: str) -> None:

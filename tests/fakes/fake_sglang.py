@@ -222,7 +222,7 @@ class FakeEngine(Generation):
     profile: dict[str, Any] | None = None
 
     async def start_profile(self, request: web.Request) -> web.Response:
-        if self.profile is not None:  # SGLang loses it
+        if self.profile is not None:
             return web.Response(status=500, text="Internal Server Error")
         self.profile = await request.json()
         return web.Response(text="Start profiling.\n")
@@ -239,8 +239,10 @@ class FakeEngine(Generation):
 
     async def release(self, request: web.Request) -> web.Response:
         tags = (await request.json()).get("tags")
-        memory = self._saver()
-        memory.release(tags, idle=not self.running and not self._stuck)
+        if self.running or self._stuck:
+            message = "Memory was not released because requests are still running or queued."
+            return web.json_response({"error": {"message": message}}, status=400)
+        self._saver().release(tags)
         return web.json_response(None)
 
     async def resume_memory(self, request: web.Request) -> web.Response:

@@ -156,7 +156,7 @@ def streamed(http: httpx.Client, body: dict[str, Any], meanwhile: Callable[[], N
 
 def drop_ignored_stop(meta_info: dict[str, Any]) -> None:
     if finish := meta_info["finish_reason"]:
-        finish.pop("ignored_stop", None)  # only in SGLang 1.0, and depends on the tokens drawn
+        finish.pop("ignored_stop", None)  # it depends on the tokens drawn
 
 
 def unsized(value: Any) -> Any:

@@ -60,6 +60,7 @@ def most_requests(arguments, cache_bytes):
         spec_algorithm=SpeculativeAlgorithm.NONE,
         extra_mamba_cache_bytes_per_req=0,
         fused_entry_bytes=lambda kind: None,
+        post_capture_mamba_active=False,
         # These are for speculative decoding and for decode engines.
         extra_mamba_cache_bytes_per_request_row=0,
         _replayssm_spec_model=lambda: False,

@@ -268,7 +268,7 @@ def test_a_rank_that_keeps_its_weights_is_no_witness() -> None:
 @pytest.mark.parametrize(
     "arguments, kind",
     [
-        (["--torchao-config", "int8wo"], "witness"),
+        (["--modelopt-quant", "fp8"], "witness"),
         (["--enable-lora"], "witness"),
         (["--speculative-algorithm=NGRAM"], "witness"),
         (["--quantization", "fp8"], "witness"),

@@ -53,7 +53,6 @@ Checksums = Sequence[Mapping[str, str]]
 
 ALTERING_OPTIONS = (
     "--quantiz",
-    "--torchao-config",
     "--modelopt-",
     "--rl-quant-profile",
     "--enable-lora",

@@ -141,7 +141,7 @@ def qwen3_vl():
         ([], ["--mem-fraction-static=0.9"], 24, "72"),
         ([], ["--mem-fraction-static=0.95"], 24, None),
         ([], ["--cuda-graph-bs-decode", "1", "2"], 24, None),
-        ([], ["--disable-cuda-graph"], 24, None),
+        ([], ["--disable-decode-cuda-graph"], 24, None),
         ([], [], 0, None),
     ],
 )
@@ -419,7 +419,7 @@ def test_tensor_parallel_sizes(model, sizes):
 
 
 def test_other_kinds_of_parallelism_allow_more_ranks():
-    given = ["--tp-size=64", "--ep-size=8", "--dp-size=2", "--enable-dp-attention"]
+    given = ["--tp-size=64", "--ep-size=8", "--attn-dp-size=2"]
     assert not Engine(model=MOE, given=given).problems
 
 

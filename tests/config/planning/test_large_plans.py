@@ -73,8 +73,6 @@ class Recipe:
         "--attn-dp-size=8",
         "--attn-dp 8",
         "--attention-data-parallel-size 8",
-        "--dp-size=8 --enable-dp-attention",
-        "--attn-dp-size=8 --enable-dp-attention",
         "--config own.yaml",
     ],
 )
@@ -137,7 +135,7 @@ def test_sizes_that_sglang_cannot_run_are_refused(model, arguments, why):
 def test_sglang_divides_the_engines_as_the_planner_does():
     recipes = [Recipe(DENSE), Recipe(MOE), Recipe("qwen3-30b-a3b")]
     recipes += [Recipe("qwen3.5-35b-a3b"), Recipe("glm-4.7-flash")]
-    others = "--attn-dp-size=8", "--dp-size=4 --enable-dp-attention --max-running-requests=256"
+    others = "--attn-dp-size=8", "--attn-dp-size=4 --max-running-requests=256"
     recipes += [Recipe(MOE, f"{WIDE} {words}") for words in others]
     recipes += [Recipe(MOE, "--tp-size=2 --attn-dp-size=2"), Recipe(DENSE, "--tp=4")]
     cases = []

@@ -1,4 +1,4 @@
-"""Reads `engine_args` as SGLang 0.5.23's parser does, without importing it."""
+"""Reads `engine_args` as SGLang's parser does, without importing it."""
 
 from __future__ import annotations
 
@@ -20,9 +20,6 @@ DEGREES = {
     "expert_copies": ("--moe-dp-size", "--moe-data-parallel-size"),
 }
 """The names of each parallel size. config/planning/engine_sharding.py says what they mean."""
-
-DP_ATTENTION = "--enable-dp-attention"
-"""An older spelling, with which `--dp-size` means `--attn-dp-size`."""
 
 _WHOLE_NAMES = ("--", "--model")
 """These begin other options, but never abbreviate them."""

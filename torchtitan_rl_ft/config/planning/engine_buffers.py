@@ -1,4 +1,4 @@
-"""What SGLang 0.5.23 allocates on a GPU besides the weights and the cache.
+"""What SGLang allocates on a GPU besides the weights and the cache.
 
 tests/cuda/test_real_engine.py compares these sizes with traces of its allocator. They assume
 FlashInfer's attention, which needs more than Hopper's.

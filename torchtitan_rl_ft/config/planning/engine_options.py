@@ -481,7 +481,7 @@ class EngineOptions:
         """The largest decode batch with a graph. It covers the engine's share of the load, as far
         as half of the spare memory allows."""
         disabled = self._given.value("--cuda-graph-backend-decode") == "disabled"
-        if disabled or self._has("--disable-cuda-graph", "--disable-decode-cuda-graph"):
+        if disabled or self._has("--disable-decode-cuda-graph"):
             return 0
         if self._group.role == "prefill":
             return 0
@@ -497,9 +497,12 @@ class EngineOptions:
         return int(self.number(GRAPH_BATCH, min(batch, fitting, self._batch_limit(gpu_bytes))))
 
     def _sglangs_graph_batch(self, gpu_bytes: int) -> float:
-        sizes = ((SMALL_GPU, 8, 8), (35 * GIB, 48, 160), (LARGE_GPU, 32, 160), (HUGE_GPU, 256, 512))
+        """Its default covers the user's limit on requests, if there is one."""
+        sizes = ((SMALL_GPU, 8, 8), (LARGE_GPU, 128, 160), (HUGE_GPU, 256, 512))
         _, narrow, wide = next((row for row in sizes if gpu_bytes < row[0]), (0, 512, 512))
-        return min(narrow if self.sharding.tensor < 4 else wide, self.number(RUNNING, math.inf))
+        if limit := self.number(RUNNING, 0):
+            return max(1, limit // self.sharding.attention_groups)
+        return narrow if self.sharding.tensor < 4 else wide
 
     @property
     def releases_graphs(self) -> bool:

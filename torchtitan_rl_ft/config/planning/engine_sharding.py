@@ -1,4 +1,4 @@
-"""How SGLang 0.5.23 splits a model over an engine's GPUs, and which splits it accepts.
+"""How SGLang splits a model over an engine's GPUs, and which splits it accepts.
 
 `--tp-size` counts the ranks of a pipeline stage. Attention and the experts each divide these ranks
 in their own way:
@@ -19,7 +19,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from itertools import chain
 
-from torchtitan_rl_ft.config.derived.sglang_arguments import DEGREES, DP_ATTENTION, SGLangArguments
+from torchtitan_rl_ft.config.derived.sglang_arguments import DEGREES, SGLangArguments
 from torchtitan_rl_ft.models.size import Dimensions, ModelSize
 
 _ALL_TO_ALL, HEAD_PER_GROUP = "--moe-a2a-backend", "--enable-dp-lm-head"
@@ -28,7 +28,6 @@ _HEAD_EXCHANGE = ("--enable-tp-lm-head-all-to-all", "--no-enable-tp-lm-head-all-
 
 SHARDING_OPTIONS = (
     *chain(*DEGREES.values()),
-    DP_ATTENTION,
     _ALL_TO_ALL,
     HEAD_PER_GROUP,
     *_HEAD_EXCHANGE,
@@ -67,8 +66,6 @@ class Sharding:
             all_to_all=given.value(_ALL_TO_ALL) not in (None, "none"),
             head_per_group=given.value(HEAD_PER_GROUP) is not None,
         )
-        if given.value(DP_ATTENTION) is not None and found.attention_groups == 1:
-            found = replace(found, copies=1, attention_groups=found.copies)
         if own_heads and found.attention_groups > 1 and given.value(*_HEAD_EXCHANGE) is None:
             found = replace(found, head_per_group=True)
         return found
@@ -146,7 +143,8 @@ class Sharding:
         if self.copies > 1:  # SGLang would give all copies the one port that the job chooses
             return (
                 "an engine cannot hold copies of the model (--dp-size); remove the option and add "
-                "engines, which do the same work and fail separately"
+                "engines, which do the same work and fail separately. For data-parallel attention, "
+                "use --attn-dp-size"
             )
         for factors in (
             {"--attn-dp-size": self.attention_groups, "--attn-cp-size": self.context},
@@ -162,7 +160,7 @@ class Sharding:
         if self.attention_groups > 1 and not model.has_attention_groups:
             return (
                 "SGLang has data-parallel attention for Qwen3 and later, GLM-4.5 and later, and "
-                f"DeepSeek-V3, but not for this family; remove --attn-dp-size or {DP_ATTENTION}"
+                "DeepSeek-V3, but not for this family; remove --attn-dp-size"
             )
         if model.experts and model.experts.count % self.expert_parts:
             count = model.experts.count

@@ -336,7 +336,7 @@ class EngineClient:
     async def release_memory(self, timeout_s: float) -> None:
         """Have a colocated engine free its weights, KV cache and CUDA graphs for the trainer.
 
-        The engine must be idle, or its scheduler exits.
+        The engine must be idle, or it refuses.
         """
         self.released = set(MEMORY)
         await self._bytes("POST", "/release_memory_occupation", {"tags": list(MEMORY)}, timeout_s)
@@ -358,7 +358,7 @@ class EngineClient:
         """Start SGLang's profiler. `stop_profile` then writes the traces into `folder`, with `name`
         as the prefix of their files.
 
-        Do not call this again before `stop_profile`, because SGLang would lose the first profile.
+        Do not call this again before `stop_profile`, because SGLang would refuse it.
         """
         # With stacks and shapes, writing the traces would take longer than the profiled steps.
         body = {

@@ -1,8 +1,8 @@
 """Releases the memory of one colocated engine.
 
 The order is: stop routing (PAUSED), wait for a running probe, drain, flush the prefix cache, and
-release. SGLang's scheduler exits if it is asked to release memory while it is busy. The next
-install restores the memory (see weights/installer.py).
+release. SGLang refuses to release memory while it is busy. The next install restores the memory
+(see weights/installer.py).
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ async def release(engine: Engine, limit_s: float) -> None:
                 raise Retire(f"is {engine.state} when its memory is needed: {engine.reason}")
             if engine.client.all_released:
                 return
-            if engine.client.released:  # SGLang cannot release a part twice, nor flush without it
+            if engine.client.released:  # SGLang cannot flush without its memory
                 raise Retire(f"has restored only a part of its memory: {engine.reason}")
             await drain_and_flush(engine, deadline.left_s())
             # From here on, its weights must not be served, even if the call fails.

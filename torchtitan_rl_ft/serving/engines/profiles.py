@@ -3,7 +3,7 @@
     FOLDER/engine-<slot>-<pid>/<engine>-TP-<rank>.trace.json.gz     (Chrome trace)
 
 An engine's folder also records that its profiler was started, even across a restart of serving.
-This matters because SGLang 0.5.23 loses a profile that is started twice.
+This matters because SGLang refuses to start a profile twice.
 """
 
 from __future__ import annotations
