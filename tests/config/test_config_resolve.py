@@ -280,8 +280,8 @@ def test_roles_may_override_what_the_folder_says(tmp_path: Path) -> None:
         ('{"values": {}, "origins": {}}', "cannot be read: it lacks 'rl."),
         ('{"values": 5, "origins": {}}', "cannot be read"),
         ('{"format": "1", "values": {}, "origins": {}}', "cannot be read"),
-        ('{"format": 2, "values": {}, "origins": {}}', "is missing: written by another version"),
-        ('{"format": 2, "values": 5, "origins": {}}', "is missing"),
+        ('{"format": 3, "values": {}, "origins": {}}', "is missing: written by another version"),
+        ('{"format": 3, "values": 5, "origins": {}}', "is missing"),
     ],
 )
 def test_a_damaged_resolved_file_is_one_clear_error(
@@ -306,7 +306,7 @@ def test_a_file_of_another_version_can_be_read_for_a_report(tmp_path: Path) -> N
     assert found.sections.observability.status_page  # its default
     assert {"rl.groups_per_step", "observability.status_port"} <= set(found.missing)
     assert found.version_note is not None and "written by another version" in found.version_note
-    path.write_text('{"format": 2, "values": 5, "origins": {}}')
+    path.write_text('{"format": 3, "values": 5, "origins": {}}')
     with pytest.raises(ConfigError, match="is missing"):
         Resolved.read(path, only_to_look=True)
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import pkgutil
 from typing import Any
 
-FORMAT = 2
+FORMAT = 3
 """`config.resolved.json` stores it as `format`. It covers every file of the run folder."""
 
 

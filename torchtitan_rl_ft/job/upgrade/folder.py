@@ -17,13 +17,14 @@ from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.job.upgrade import evaluations, records
 
-STEPS: tuple[Callable[[Resolved], None], ...] = (
-    evaluations.leave_note,
-    records.plugin_history,
-    records.trainer_memory,
-    records.wandb_id,
-)
-"""Each gets the run's last job, as `configuration.py` converts it."""
+STEPS: dict[Callable[[Resolved], None], int] = {
+    evaluations.leave_note: 2,
+    records.plugin_history: 2,
+    records.trainer_memory: 2,
+    records.wandb_id: 2,
+}
+"""With the format that each leads to. Each gets the run's last job, as `configuration.py` converts
+it."""
 
 
 def is_due(run: RunFolder) -> bool:
@@ -42,8 +43,10 @@ def upgrade(run: RunFolder) -> None:
     if job.sections.data.has_rows and StoredRun(run.journal).was_used():
         StoredRun(run.journal, _refuse).cursor()  # or the run would lose the keys of its data
     data = stored.read(run.resolved_config)
-    for step in STEPS:
-        step(job)
+    found = stored.as_stored(run.resolved_config)["format"]
+    for step, later in STEPS.items():
+        if found < later:
+            step(job)
     files.write_atomic(run.resolved_config, stored.encoded(data))
 
 
