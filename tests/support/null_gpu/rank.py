@@ -179,6 +179,8 @@ def run(found, folder):
         stand_ins.tuning()
     else:
         stand_ins.attention()
+        if job.get("compile.enable"):
+            stand_ins.unbuilt_kernels()
     patch(torch.cuda, "reset_peak_memory_stats", lambda *_: None)  # the metrics' own resets
 
     recorder = Recorder(found)

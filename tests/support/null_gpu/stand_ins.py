@@ -168,26 +168,34 @@ def routing():
 
 
 @torch.library.custom_op("null_gpu::attention", mutates_args=())
-def _attend(q: torch.Tensor, value_dim: int) -> tuple[torch.Tensor, torch.Tensor]:
+def _attend(q: torch.Tensor, k: torch.Tensor, v: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
     """The output has the queries' order of dimensions in memory."""
     order = sorted(range(q.dim()), key=q.stride, reverse=True)
-    output = torch.empty_permuted((*q.shape[:-1], value_dim), order, dtype=q.dtype, device=q.device)
+    shape = (*q.shape[:-1], v.shape[-1])
+    output = torch.empty_permuted(shape, order, dtype=q.dtype, device=q.device)
     return output.zero_(), q.new_empty(q.shape[:-1], dtype=torch.float32)
 
 
+@torch.library.custom_op("null_gpu::attention_backward", mutates_args=())
+def _attend_backward(tensors: list[torch.Tensor]) -> list[torch.Tensor]:
+    """It takes all that the real kernel reads, or a compiled layer would not keep that."""
+    return [torch.zeros_like(x) for x in tensors[:3]]
+
+
 _attend.register_fake(_attend._init_fn)
+_attend_backward.register_fake(_attend_backward._init_fn)
 
 
 class _Attention(torch.autograd.Function):
     @staticmethod
     def forward(ctx, q, k, v):
-        output, logsumexp = _attend(q, v.shape[-1])
+        output, logsumexp = _attend(q, k, v)
         ctx.save_for_backward(q, k, v, output, logsumexp)
         return output
 
     @staticmethod
-    def backward(ctx, _):
-        return tuple(torch.zeros_like(x) for x in ctx.saved_tensors[:3])
+    def backward(ctx, gradient):
+        return tuple(_attend_backward([*ctx.saved_tensors, gradient]))
 
 
 def attention():
@@ -212,3 +220,16 @@ def tuning():
     torch._inductor.config.triton.autotune_pointwise = False
     patch(CoordescTuner, "get_neighbour_values", lambda *_, **__: [])
     torch._inductor.config.compile_threads = 1
+
+
+def unbuilt_kernels():
+    """Inductor's graphs allocate and launch as usual, but Triton builds none of their kernels."""
+    from torch._inductor.async_compile import AsyncCompile
+
+    def run(first, *_, **__):
+        first.new_empty(1).zero_()
+
+    patch(AsyncCompile, "triton", lambda *_, **__: SimpleNamespace(run=run))
+    torch._inductor.config.compile_threads = 1
+    torch._inductor.config.fx_graph_cache = False
+    torch._functorch.config.enable_autograd_cache = False
