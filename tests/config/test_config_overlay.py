@@ -9,7 +9,7 @@ import pytest
 from config_jobs import job
 
 from torchtitan_rl_ft.config.errors import ConfigError
-from torchtitan_rl_ft.config.overlay import apply, read_values
+from torchtitan_rl_ft.config.overlay import ADDED, apply, read_values
 from torchtitan_rl_ft.models.platform import torchtitan_cpu
 
 torchtitan_cpu.install()
@@ -280,4 +280,5 @@ def test_our_own_config_takes_every_key(tmp_path: Path) -> None:
         if name in others:
             continue
         missing = set(section.keys) - set(found[name]) - {"param_groups"}
+        missing = {key for key in missing if f"{name}.{key}" not in ADDED}
         assert missing <= (policy_keys if name == "activation_checkpoint" else set()), name

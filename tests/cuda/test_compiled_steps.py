@@ -11,8 +11,9 @@ from null_gpu.trace import Case, tracer
 
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(900)]
 
-LORA = "1 24 configs/qwen3_4b_lora_1gpu.toml"
-FULL = "1 24 configs/qwen3_gsm8k_1gpu.toml"
+MANUAL = "--job.layout=manual --training.local_batch_size"
+LORA = f"1 24 configs/qwen3_4b_lora_1gpu.toml {MANUAL}=4"
+FULL = f"1 24 configs/qwen3_gsm8k_1gpu.toml {MANUAL}=8"
 QWEN3_5 = f"qwen3.5-4b:4 {LORA} --training.local_batch_size=2"
 SHARDED = "qwen3-8b:2 8 80 configs/qwen3_8b_math.toml"
 SPLIT = "--parallelism.context_parallel_degree=2"
@@ -20,6 +21,7 @@ COMPILE = "--compile.enable=true"
 LAYERS = f"{COMPILE} --compile.components=model"
 WITHOUT_GRADIENTS = "--rl.kl_coef=0.01 --rl.updates_per_batch=2"
 REPLAY = "--rl.updates_per_batch=2 --rl.routing_replay=true"
+RECOMPUTED = "--activation_checkpoint.mode=full"
 SCALES = (1, 0.001, 0.04, 0.11, 0.3, 0.8)
 
 
@@ -68,8 +70,8 @@ def test_attention_compiles_once_and_allocates_what_its_stand_in_does(trace, cas
         (varied(f"qwen3-0.6b:2 {FULL} {COMPILE}", sm=89), 2),
         (varied(f"qwen3-4b:2 {LORA} {COMPILE} {WITHOUT_GRADIENTS} --rl.loss=gspo"), 4),
         (varied(f"{SHARDED} {LAYERS} --rl.kl_coef=0.01 {SPLIT}"), 2),
-        (varied(f"qwen3-30b-a3b:2 1 80 {LAYERS}", sm=80), 1),
-        (varied(f"qwen3-30b-a3b:2 1 80 {LAYERS} {REPLAY}", sm=80), 2),
+        (varied(f"qwen3-30b-a3b:2 1 80 {LAYERS} {RECOMPUTED}", sm=80), 1),
+        (varied(f"qwen3-30b-a3b:2 1 80 {LAYERS} {REPLAY} {RECOMPUTED}", sm=80), 2),
         # Its heads of size 256 do not fit the default kernel on these GPUs.
         (varied(f"{QWEN3_5} {LAYERS}", sm=89), 4),
         (varied(f"{QWEN3_5} --debug.deterministic=true", sm=120), 1),

@@ -14,6 +14,7 @@ from typing import Any
 
 from torchtitan_rl_ft.config.derived import mirror
 from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.config.planning.trainer_options import LOSS_CHUNK, SKIP_LAYERS
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.schema.keys import load_schema
 
@@ -31,6 +32,9 @@ _WITHOUT_FIELD = {
     "weights",
     "cluster",
 }
+
+ADDED = (mirror.KEY, LOSS_CHUNK, SKIP_LAYERS)
+"""This package's keys in TorchTitan's sections. They are read from the job, and have no field."""
 
 FLAT_OPTIMIZER = ("name", "lr", "beta1", "beta2", "eps", "weight_decay")
 
@@ -75,7 +79,7 @@ def _set_values(resolved: Resolved) -> dict[str, dict[str, Any]]:
     """The values that are not defaults, by section and key."""
     found: dict[str, dict[str, Any]] = {}
     for path, origin in resolved.origins.items():
-        if not origin.is_default and path != mirror.KEY:  # only the supervisor reads that
+        if not origin.is_default and path not in ADDED:
             section, _, key = path.partition(".")
             # A copy: the config must not share lists with the resolved job.
             found.setdefault(section, {})[key] = copy.deepcopy(resolved.get(path))

@@ -446,6 +446,7 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
         return self.run_row(rows, self.loss_fn)
 
     def _parallelized(self, row: MicroBatch) -> MicroBatch:
+        row = dataclasses.replace(row, chunk_tokens=self._memory.chunk_tokens)
         if self.config.parallelism.spmd_backend == "full_dtensor":
             inputs = to_device(row.input_BS, self.device), to_device(row.positions_BS, self.device)
             input_BS, positions_BS, _ = full_dtensor.parallelize_inputs(

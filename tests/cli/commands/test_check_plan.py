@@ -130,7 +130,7 @@ def test_the_recipes_of_wrapped_experts_fit_eight_hosts(tmp_path, capsys, recipe
 def test_the_lora_recipe_would_not_fit_without_lora(capsys):
     argv = ["qwen3_4b_lora_1gpu.toml", *LOCAL_DATA, "--gpus=1", "--gpu-memory-gb=24"]
     argv += ["--lora.rank=0", "--training.dtype=bfloat16"]
-    assert "trainer-0 does not fit" in check(capsys, *argv)
+    assert "no layout fits 1 GPU of 24 GiB" in check(capsys, *argv, code=2)
 
 
 def test_what_does_not_fit_is_named_with_a_remedy(capsys):

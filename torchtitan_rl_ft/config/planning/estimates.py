@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from torchtitan_rl_ft.base.host.gpus import Gpu
 from torchtitan_rl_ft.config.derived.frozen_models import frozen_preview
@@ -53,7 +53,7 @@ def role_memory(job: Resolved, roles: RoleSet, policy: ModelSize, *, on_gpu: boo
     """Estimate one engine, replica group or standby. None for a frozen model of unknown size."""
     if (group := roles.group) is None:
         rank = memory.trainer_rank(job, policy, on_gpu=on_gpu)
-        return Memory(rank.device, {name: roles.ranks * size for name, size in rank.host.items()})
+        return replace(rank, host={name: roles.ranks * size for name, size in rank.host.items()})
     model = policy if takes_versions(group) else size_of(frozen_preview(job.run_folder, group))
     return engine_memory.engine(job, group, model, on_gpu=on_gpu) if model else None
 

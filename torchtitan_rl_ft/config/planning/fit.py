@@ -29,8 +29,8 @@ class Misfit(NamedTuple):
 
 def misfit(needs: Memory, gpu_bytes: int, *, colocated: bool) -> Misfit | None:
     """Why a role does not fit on GPUs of this size, or None if it does."""
-    # A colocated role finds the other's CUDA context on its GPU.
-    needed = needs.device_bytes + GPU_CONTEXT * colocated
+    # A colocated role finds at least the other's CUDA context on its GPU.
+    needed = needs.device_bytes + max(needs.beside, GPU_CONTEXT * colocated)
     if needed > gpu_bytes:
         return Misfit("gpu", needed)
     if isinstance(needs, EngineMemory) and not needs.holds_a_sample(gpu_bytes):
@@ -50,7 +50,10 @@ def trainer_remedy(job: Resolved, model: Dimensions | None, *, adapted: bool = F
     ways = ["lower training.local_batch_size"] * (job.get("training.local_batch_size") > 1)
     if job.get("activation_checkpoint.mode") != "full":
         ways.append('set activation_checkpoint.mode = "full"')
-    ways = [*([] if adapted else ways), "raise fault_tolerance.ranks_per_group"]
+    ways = [] if adapted else ways
+    if job.sections.rollout.is_resident:
+        ways.append("set rollout.offload = true")
+    ways.append("raise fault_tolerance.ranks_per_group")
     if model and (flags := flags_to_split(job, model)):
         ways.append(f"split long samples with {flags}")
     return listed(ways, "or")
@@ -87,7 +90,8 @@ def _gpu_shortfall(load: Load, colocated: bool, remedy: str) -> str | None:
                 "hold the weights and the KV cache of one sample; raise --mem-fraction-static or "
                 "--tp-size in rollout.engine_args"
             )
-    parts = ", ".join(f"{name} {n / GIB:.1f}" for name, n in needs.device.items())
+    sizes = needs.device | ({"engine": needs.beside} if needs.beside else {})
+    parts = ", ".join(f"{name} {n / GIB:.1f}" for name, n in sizes.items())
     verdict = "barely fits" if found.needed - reclaimable(needs) <= size else "does not fit"
     return (
         f"{load.name} {verdict}: it needs about {gib(found.needed)} on each GPU ({parts}) "

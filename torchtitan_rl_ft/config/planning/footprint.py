@@ -20,6 +20,9 @@ class Memory:
 
     host: dict[str, int] = field(default_factory=dict)
 
+    beside: int = 0
+    """What an engine that stays on a trainer's GPU holds of it."""
+
     @property
     def device_bytes(self) -> int:
         return sum(self.device.values())

@@ -64,7 +64,7 @@ def trainer_rank(job: Resolved, model: ModelSize, *, on_gpu: bool) -> Memory:
     models = 1 + ("reference model" in state)
     if job.get("training.enable_cpu_offload"):
         copies, state = copies | state, {}
-    elif rollout.placement == "colocated":
+    elif rollout.takes_turns:
         copies["offloaded state"] = sum(state.values()) - trained - state_copy(job, model)
         copies["offloaded state"] += tower.get("vision tower", 0)
     state |= tower
@@ -72,11 +72,14 @@ def trainer_rank(job: Resolved, model: ModelSize, *, on_gpu: bool) -> Memory:
     rotary = models * model.layers * model.rotary_bytes * job.get("training.seq_len")
     tensors = state | {"buffers": SMALL_BUFFERS + rotary + passes.fsdp_buffers(models)} | peak
     tensors[GAPS] = tensors.get(GAPS, 0) + int(SMALL_GAPS * sum(tensors.values()))
-    runtime = GPU_CONTEXT + GPU_WORKSPACE
+    runtime, beside = GPU_CONTEXT + GPU_WORKSPACE, 0
     if rollout.placement == "colocated":
         engines = (engine(job, group, model, on_gpu=True) for group in engine_groups(rollout))
-        runtime += max(each.options.idle_graph_bytes for each in engines)
-    return Memory(tensors | {"runtime": runtime}, {"process": GPU_PROCESS} | copies)
+        if rollout.offload:
+            runtime += max(each.options.idle_graph_bytes for each in engines)
+        else:
+            beside = max(each.device_bytes for each in engines)
+    return Memory(tensors | {"runtime": runtime}, {"process": GPU_PROCESS} | copies, beside)
 
 
 def _peak(job: Resolved, model: ModelSize, passes: Passes, gradients: int) -> dict[str, int]:

@@ -17,7 +17,14 @@ from torchtitan_rl_ft.config.derived.experts import DEGREE as EXPERT_DEGREE
 from torchtitan_rl_ft.config.derived.published import ITEM_BYTES
 from torchtitan_rl_ft.config.planning.context_degrees import DEGREE as CONTEXT_DEGREE
 from torchtitan_rl_ft.config.planning.model_sizes import image_tokens
-from torchtitan_rl_ft.config.planning.trainer_options import compute_dtype, loss_chunk, stored_dtype
+from torchtitan_rl_ft.config.planning.trainer_options import (
+    LOSS_CHUNK,
+    compiles,
+    compute_dtype,
+    loss_chunk,
+    recomputed_layers,
+    stored_dtype,
+)
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.schema.titan_markers import ROW_MULTIPLE
 from torchtitan_rl_ft.models.attention_size import Attention
@@ -57,8 +64,13 @@ class Passes:
         if on_gpu:
             row += -row % ROW_MULTIPLE
         self._tokens = math.ceil(row / self._context)
-        chunk = min(self._tokens, loss_chunk(row, self._context, on_gpu=on_gpu))
-        self._logits = chunk * model.vocab_size
+        chunk = loss_chunk(row, self._context, job.get(LOSS_CHUNK), on_gpu=on_gpu)
+        self._logits = min(self._tokens, chunk) * model.vocab_size
+        self._recomputed = recomputed_layers(job, model.layers)
+        # What Inductor saves is known for the loss, and for TorchTitan's dense layers.
+        fuses = on_gpu and job.get("compile.backend") == "inductor"
+        self._fused_loss = fuses and compiles(job, "loss") and tensor == 1
+        self._fused = fuses and compiles(job, "model") and not (model.wrapped or model.experts)
         # The parameters that FSDP gathers for the output layer, and for one other layer.
         self._head = model.head // tensor
         self._layer = model.largest_layer(tensor, self._expert if self._expert > 1 else tensor)
@@ -88,9 +100,11 @@ class Passes:
         job, model, size = self._job, self._model, self._size
         # The logits, their log-softmax, and the gradients of both, in float32.
         copies = 6 if job.sections.rl.entropy_coef else 4 + (job.sections.rollout.temperature != 1)
+        if self._fused_loss:  # the logits, and their gradient in both precisions
+            copies = 2.5
         copies += model.soft_cap  # it keeps the result of its tanh
         logits = 4 * self._logits
-        loss = copies * logits + (self._tensor > 1) * logits // self._tensor
+        loss = int(copies * logits) + (self._tensor > 1) * logits // self._tensor
         gathered = self._gathered(self._records * self._head)
         gaps = max(logits, size * self._head * self._has_fsdp())
         if not model.adapter:  # the chunks' gradients add up in float32, and FSDP copies the sum
@@ -113,7 +127,8 @@ class Passes:
         if model.experts:
             count, largest = 3, 4 * model.experts.active * model.dim
         working = count * largest // self._tensor
-        if self._job.get("activation_checkpoint.mode") != "none":
+        mode = self._job.get("activation_checkpoint.mode")
+        if mode != "none" and (mode != "full" or self._recomputed == model.layers):
             working += self.saved_by_layer()
         head = self._head * (model.tied_embeddings or self._reduces_head_last)
         gathered = self._gathered(self._layer + self._records * head)
@@ -188,16 +203,15 @@ class Passes:
         """What all layers keep from the forward pass."""
         job, model = self._job, self._model
         mode, recurrent = job.get("activation_checkpoint.mode"), model.recurrence.layers
-        if mode == "full":
-            return model.layers * self._size * model.dim // self._tensor
         if mode == "selective":
             return self._selected() + recurrent * self._recurrence() * 3 // 8
         whole = model.layers * self._norms() + recurrent * self._recurrence()
         whole += sum(layers * each for layers, each in self._mlps())
         whole += sum(kind.layers * self._attention(kind) for kind in model.attention)
-        return (
-            whole if mode == "none" else int(whole * job.get("activation_checkpoint.memory_budget"))
-        )
+        if mode == "memory_budget":
+            return int(whole * job.get("activation_checkpoint.memory_budget"))
+        inputs = self._recomputed * self._size * model.dim // self._tensor
+        return inputs + min(whole, (model.layers - self._recomputed) * self.saved_by_layer())
 
     def _selected(self) -> int:
         """Each layer's input, its attention's output, and every second matrix product."""
@@ -225,7 +239,8 @@ class Passes:
         """The number of layers with each kind of MLP, and what one of them keeps."""
         model, size, tensor = self._model, self._size, self._tensor
         if not (experts := model.experts):
-            return [(model.layers, size * 4 * model.hidden_dim // tensor)]
+            kept = 3 if self._fused else 4  # Inductor recomputes the activation function
+            return [(model.layers, size * kept * model.hidden_dim // tensor)]
         # A copy of the token goes to each expert, and returns in float32.
         load = EXPERT_IMBALANCE if self._expert > 1 else 1
         copy = load * size * (4 * model.hidden_dim + model.dim) + 4 * model.dim

@@ -10,6 +10,15 @@ FLOPS = 4e14
 INSTALL_BYTES_PER_S = 4e9
 """To load weights from host memory into one GPU, and to hash them."""
 
+HOST_BYTES_PER_S = 2.5e10
+"""Between a GPU and pinned host memory."""
+
+WAKE_S = 0.5
+"""For a colocated engine to release its memory and to take it back."""
+
+LAYER_LAUNCH_S = 1e-3
+"""For Python to launch the kernels of one layer in one pass, however few tokens they get."""
+
 TCP_BYTES_PER_S, RDMA_BYTES_PER_S = 25e9 / 8, 200e9 / 8
 NVLINK_BYTES_PER_S = 2e11
 

@@ -39,10 +39,14 @@ def _sizes(load: Load) -> tuple[str, ...]:
     if isinstance(needs, EngineMemory) and load.gpu_bytes:
         fraction, tokens = needs.static_fraction(load.gpu_bytes), needs.cache_tokens(load.gpu_bytes)
         details = f"grows to {fraction:.0%} of the GPU, to cache {tokens:,} tokens"
+        if needs.options.resident:
+            details = f"caches {tokens:,} tokens"
         if needs.options.state_bytes:
             details += f" of {needs.most_requests(load.gpu_bytes):,.0f} requests"
         if (groups := needs.options.sharding.attention_groups) > 1:
             details += f" in each of {groups} attention groups"
+    elif needs and needs.beside:
+        details = f"stays on the GPU, beside an engine's {gib(needs.beside)}"
     on_gpu = needs.device_bytes if needs else 0
     return gib(on_gpu), gib(load.host_bytes), gib(load.shared_bytes), details
 

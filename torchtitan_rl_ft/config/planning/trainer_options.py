@@ -10,15 +10,18 @@ from torchtitan_rl_ft.config.resolve import Resolved
 
 Dtype = Literal["bfloat16", "float32"]
 
+COMPILE, SKIP_LAYERS = "compile.enable", "activation_checkpoint.skip_layers"
+LOSS_CHUNK = "training.loss_chunk_tokens"
+
 CPU_CHUNK_TOKENS = 256
 GPU_CHUNK_TOKENS = 1024
-"""A GPU needs larger products to run at full speed."""
+"""The default of `LOSS_CHUNK`. A GPU needs larger products to run at full speed."""
 
 CHUNK_PARTS = 4
 """A chunk shrinks at most by this factor, because smaller ones would be slow."""
 
 
-def loss_chunk(row_tokens: int, context_degree: int, *, on_gpu: bool) -> int:
+def loss_chunk(row_tokens: int, context_degree: int, gpu_tokens: int, *, on_gpu: bool) -> int:
     """The most tokens of a row whose logits a rank holds at a time.
 
     Context-parallel ranks divide a chunk. On a GPU a short row also has smaller chunks, because
@@ -26,7 +29,17 @@ def loss_chunk(row_tokens: int, context_degree: int, *, on_gpu: bool) -> int:
     parts = min(context_degree, CHUNK_PARTS)
     if not on_gpu:
         return CPU_CHUNK_TOKENS // parts
-    return min(GPU_CHUNK_TOKENS // parts, max(row_tokens, GPU_CHUNK_TOKENS) // CHUNK_PARTS)
+    return max(1, min(gpu_tokens // parts, max(row_tokens, GPU_CHUNK_TOKENS) // CHUNK_PARTS))
+
+
+def recomputed_layers(job: Resolved, layers: int) -> int:
+    """How many of a model's `layers` the backward pass recomputes in full."""
+    is_full = job.get("activation_checkpoint.mode") == "full"
+    return max(0, layers - job.get(SKIP_LAYERS)) if is_full else 0
+
+
+def compiles(job: Resolved, component: Literal["model", "loss"]) -> bool:
+    return job.get(COMPILE) and component in job.get("compile.components")
 
 
 def compute_dtype(job: Resolved, *, on_gpu: bool) -> Dtype:

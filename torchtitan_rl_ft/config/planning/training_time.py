@@ -1,8 +1,8 @@
 """Estimates how long the replica groups take to train on a batch.
 
 A rank computes, and waits for the activations that it exchanges with others. Meanwhile FSDP gathers
-the next layer's weights and reduces the last one's gradients, for every micro-batch. The slower of
-the two sets the time.
+the next layer's weights and reduces the last one's gradients, for every micro-batch, and Python
+launches the next kernels. The slowest of the three sets the time.
 """
 
 from __future__ import annotations
@@ -12,8 +12,21 @@ from torchtitan_rl_ft.config.derived.published import ITEM_BYTES
 from torchtitan_rl_ft.config.planning.context_degrees import DEGREE as CONTEXT_DEGREE
 from torchtitan_rl_ft.config.planning.engine_options import FILL
 from torchtitan_rl_ft.config.planning.job_plan import RoleSet
-from torchtitan_rl_ft.config.planning.rates import BYTES_PER_S, FLOPS, Ranks
-from torchtitan_rl_ft.config.planning.trainer_options import compute_dtype
+from torchtitan_rl_ft.config.planning.memory import state_copy
+from torchtitan_rl_ft.config.planning.rates import (
+    BYTES_PER_S,
+    FLOPS,
+    HOST_BYTES_PER_S,
+    LAYER_LAUNCH_S,
+    WAKE_S,
+    Ranks,
+)
+from torchtitan_rl_ft.config.planning.trainer_options import (
+    LOSS_CHUNK,
+    compute_dtype,
+    loss_chunk,
+    recomputed_layers,
+)
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.models.platform import fla_package
 from torchtitan_rl_ft.models.size import Dimensions, ModelSize
@@ -21,6 +34,10 @@ from torchtitan_rl_ft.models.size import Dimensions, ModelSize
 UNFUSED_RECURRENCE_BYTES = 320
 """What a recurrent layer moves in one pass without flash-linear-attention, for each element of a
 token's keys and values. A fit to the operators of Qwen3.5-4B on meta tensors."""
+
+CHUNK_BYTES, ROW_BYTES = 12, 32
+"""What a GPU moves for each weight to add a gradient to a sum in float32, and for a micro-batch,
+in which FSDP also casts the weight and copies the gradient twice."""
 
 
 def attention_flops(model: Dimensions, length: float) -> float:
@@ -46,11 +63,39 @@ class TrainingTime:
         self._tokens = samples * self._length / trainers.total_ranks  # of each rank
         # With the reference model's pass, and that for the old log-probs of the later updates.
         self._forwards = 2 + (rl.kl_coef > 0) - 1 / rl.updates_per_batch
-        self._recomputes = job.get("activation_checkpoint.mode") == "full"
+        self._recomputes = recomputed_layers(job, model.layers) / model.layers
+        row = job.get("training.local_batch_size") * job.get("training.seq_len")
+        full = max(self._length, row - self._length / 2)  # the next sample would not fit
+        self._rows = max(rl.updates_per_batch, self._tokens * self._tensor * self._context / full)
+        self._chunk = loss_chunk(row, self._context, job.get(LOSS_CHUNK), on_gpu=True)
 
     @property
     def total_s(self) -> float:
-        return max(self.compute_s + self.exchange_s, self.fsdp_s)
+        return max(self.compute_s + self.sums_s + self.exchange_s, self.fsdp_s, self.launch_s)
+
+    @property
+    def launch_s(self) -> float:
+        passes = self._forwards + self._recomputes + 2
+        return self._rows * passes * self._model.layers * LAYER_LAUNCH_S
+
+    @property
+    def sums_s(self) -> float:
+        """Each micro-batch adds to the gradients, and each chunk of the loss to the output
+        layer's."""
+        model = self._model
+        moved = self._rows * ROW_BYTES * (model.adapter or model.parameters / self._ranks)
+        moved += 0 if model.adapter else self._tokens / self._chunk * CHUNK_BYTES * model.head
+        return moved / BYTES_PER_S
+
+    @property
+    def hand_over_s(self) -> float:
+        """What a trainer and an engine add to a step by taking turns at their GPU's memory. The
+        state leaves and returns, and LoRA's frozen weights only return."""
+        job, model = self._job, self._model
+        if not job.sections.rollout.takes_turns:
+            return 0.0
+        frozen = self._size * model.parameters / self._ranks if model.adapter else 0
+        return WAKE_S + (2 * state_copy(job, model) + frozen) / HOST_BYTES_PER_S
 
     @property
     def compute_s(self) -> float:
@@ -87,6 +132,4 @@ class TrainingTime:
         )
         gathers = self._forwards + (job.get("parallelism.fsdp_reshard_after_forward") != "never")
         reduced = 0 if model.adapter else ITEM_BYTES[job.get("training.mixed_precision_reduce")]
-        row = job.get("training.local_batch_size") * job.get("training.seq_len")
-        rows = max(job.sections.rl.updates_per_batch, self._tokens * tensor * self._context / row)
-        return rows * (gathers * self._size + reduced) * byte_s
+        return self._rows * (gathers * self._size + reduced) * byte_s

@@ -30,7 +30,7 @@ from torchtitan_rl_ft.config.markers import (
     markers_of_section,
 )
 from torchtitan_rl_ft.config.ranges import Range
-from torchtitan_rl_ft.config.schema.titan_markers import TITAN_MARKERS
+from torchtitan_rl_ft.config.schema.titan_markers import TITAN_MARKERS, TITAN_RANGES
 from torchtitan_rl_ft.config.schema.value_types import ValueType, WrongValue
 from torchtitan_rl_ft.config.sections import Sections
 
@@ -172,6 +172,7 @@ def _titan_sections() -> dict[str, Section]:
                 key,
                 msgspec.convert(data["type"], ValueType),
                 data["default"],
+                TITAN_RANGES.get(f"{name}.{key}"),
                 markers=(*shared, *TITAN_MARKERS.get(f"{name}.{key}", ())),
             )
             for key, data in section["keys"].items()

@@ -3,6 +3,10 @@ differently. These say what a key does in our jobs, and when it is refused."""
 
 TITAN_HELP: dict[str, dict[str, str]] = {
     "training": {
+        "loss_chunk_tokens": (
+            "The most tokens whose logits a rank holds at a time on a GPU. A chunk also has at "
+            'most a quarter of its micro-batch. job.layout = "auto" raises it if memory is free.'
+        ),
         "local_batch_size": (
             "Rows of up to seq_len tokens in one rank's micro-batch. Lower it to save memory; the "
             "batch of a step stays the same."
@@ -170,6 +174,10 @@ TITAN_HELP: dict[str, dict[str, str]] = {
             "cheap operators. full: all within each layer. memory_budget: the compiler chooses, "
             "which needs compile.enable."
         ),
+        "skip_layers": (
+            "The last so many layers keep their activations. Unless you set the mode, "
+            'job.layout = "auto" chooses as many as fit.'
+        ),
         "preserve_rng_state": "Recompute with the random numbers of the forward pass.",
         "determinism_check": (
             "default: check that recomputed tensors have their original shape, dtype and device. "
@@ -190,7 +198,7 @@ TITAN_HELP: dict[str, dict[str, str]] = {
     "compile": {
         "enable": (
             "Compile the trainer's components with torch.compile. A mixture of experts compiles "
-            "only in bfloat16."
+            'only in bfloat16. On GPUs, job.layout = "auto" turns it on for most dense models.'
         ),
         "enable_async_tensor_parallel": (
             "Overlap the communication of tensor parallelism with computation. The model must be "

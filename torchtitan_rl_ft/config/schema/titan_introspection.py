@@ -14,6 +14,7 @@ from typing import Any
 
 import msgspec
 
+from torchtitan_rl_ft.config.planning.trainer_options import GPU_CHUNK_TOKENS
 from torchtitan_rl_ft.config.schema.keys import TITAN_SNAPSHOT, default_of
 from torchtitan_rl_ft.config.schema.value_types import ValueType
 
@@ -21,7 +22,7 @@ AC_MODES = ("none", "selective", "full", "memory_budget")
 
 
 def introspect() -> dict[str, Any]:
-    """The snapshot of the installed TorchTitan. Imports torch."""
+    """The snapshot of the installed TorchTitan, with the keys of `overlay.ADDED`. Imports torch."""
     from torchtitan.components.checkpoint import CheckpointManager
     from torchtitan.components.metrics import MetricsProcessor
     from torchtitan.components.optimizer import LRSchedulersContainer
@@ -29,11 +30,13 @@ def introspect() -> dict[str, Any]:
     from torchtitan.tools.profiler import Profiler
 
     checkpoint = _section(CheckpointManager.Config)
-    checkpoint["keys"]["mirror"] = _key(ValueType.of(str), "")  # ours, and not the trainer's
+    checkpoint["keys"]["mirror"] = _key(ValueType.of(str), "")
+    training = _section(configs.TrainingConfig)
+    training["keys"]["loss_chunk_tokens"] = _key(ValueType.of(int), GPU_CHUNK_TOKENS)
     return {
         "torchtitan": version("torchtitan"),
         "sections": {
-            "training": _section(configs.TrainingConfig),
+            "training": training,
             "optimizer": _optimizer(),
             "lr_scheduler": _section(LRSchedulersContainer.Config),
             "parallelism": _section(configs.ParallelismConfig),
@@ -84,7 +87,8 @@ def _activation_checkpoint() -> dict[str, Any]:
 
     section = _section(FullAC.Config, SelectiveAC.Config, MemoryBudgetAC.Config)
     mode = _key(ValueType("str", choices=AC_MODES), "selective")
-    return {"keys": {"mode": mode, **section["keys"]}}
+    skip_layers = _key(ValueType.of(int), 0)
+    return {"keys": {"mode": mode, "skip_layers": skip_layers, **section["keys"]}}
 
 
 def to_text(snapshot: dict[str, Any]) -> str:

@@ -24,6 +24,7 @@ from torchtitan_rl_ft.config.markers import (
     unless,
     when,
 )
+from torchtitan_rl_ft.config.ranges import NOT_NEGATIVE, POSITIVE
 
 ROW_MULTIPLE = 128
 
@@ -60,6 +61,7 @@ TITAN_MARKERS: dict[str, list[Marker]] = {
         Default(1, Case.REAL_SIZE),
     ],
     "training.seq_len": [MUTABLE, SETS_PACE, Default(_SEQ_LEN, Case.OWN_TASK)],
+    "training.loss_chunk_tokens": [MUTABLE],
     "training.steps": [MUTABLE],
     "training.enable_cpu_offload": [MUTABLE],
     "training.disable_cuda_graphs": [
@@ -119,6 +121,7 @@ TITAN_MARKERS: dict[str, list[Marker]] = {
     ],
     "activation_checkpoint": [MUTABLE],
     "activation_checkpoint.mode": [GpuDefault("full", "to save GPU memory")],
+    "activation_checkpoint.skip_layers": [_in_modes("full")],
     "activation_checkpoint.preserve_rng_state": [_in_modes("selective", "full")],
     "activation_checkpoint.determinism_check": [_in_modes("selective", "full")],
     "activation_checkpoint.debug": [_in_modes("selective", "full")],
@@ -153,3 +156,8 @@ TITAN_MARKERS: dict[str, list[Marker]] = {
     "debug.enable_structured_logging": [MUTABLE],
 }
 """By "section.key", or by "section" for all its keys."""
+
+TITAN_RANGES = {
+    "training.loss_chunk_tokens": POSITIVE,
+    "activation_checkpoint.skip_layers": NOT_NEGATIVE,
+}

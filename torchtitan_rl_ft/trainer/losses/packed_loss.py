@@ -42,7 +42,9 @@ def packed_loss(
     """
     device, answers, part = labels_BAC.device, labels_BAC.shape[1], part_of(model)
     own_A, predictors_A = part.answers(row.predictors_A)
-    limit = loss_chunk(row.input_BS.shape[1], part.degree, on_gpu=device.type != "cpu")
+    limit = loss_chunk(
+        row.input_BS.shape[1], part.degree, row.chunk_tokens, on_gpu=device.type != "cpu"
+    )
     chunks = max(1, -(-len(own_A) // (chunk_tokens or limit)))
     # Chunks have one size. It is at least 2, because a compiled loss would specialize on 1. The
     # padding gets an added label of weight 0.

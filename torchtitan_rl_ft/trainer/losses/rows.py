@@ -11,6 +11,7 @@ from dataclasses import dataclass
 import numpy as np
 import torch
 
+from torchtitan_rl_ft.config.planning.trainer_options import GPU_CHUNK_TOKENS
 from torchtitan_rl_ft.journal.records import TEACHER_LOGPROBS, SealedBatch
 from torchtitan_rl_ft.models.images.tokens import ImageTokens
 from torchtitan_rl_ft.trainer.titan import IGNORE_INDEX
@@ -57,6 +58,9 @@ class MicroBatch:
 
     features_BSD: torch.Tensor | None = None
     """The images' embeddings, which `FrozenTower` adds on the model's device."""
+
+    chunk_tokens: int = GPU_CHUNK_TOKENS
+    """The limit on a chunk of the loss on a GPU."""
 
     def scatter(self, batch: SealedBatch, values: torch.Tensor, target: np.ndarray) -> None:
         """Write `values`, one per label, to the indices of their tokens in `target` [T]."""

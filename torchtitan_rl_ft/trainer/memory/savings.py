@@ -3,7 +3,7 @@
     a larger size was being tried   go back to the size before
     this size has fitted before     wait, and try it again: briefly, or for longer with one sample
     the row had several samples     halve the micro-batch
-    it had one                      turn on full activation checkpointing, in a new process
+    it had one                      checkpoint every layer and take small chunks, in a new process
     that was on                     nothing is left
 
 A group of one rank repeats its passes. In a larger one the others wait in a collective, so it
@@ -30,7 +30,13 @@ import torch
 from torchtitan_rl_ft.base.liveness import clock, pulse
 from torchtitan_rl_ft.base.run_folder import is_supervised
 from torchtitan_rl_ft.base.session_folder import Owner
+from torchtitan_rl_ft.config.planning.layout.choices import BEFORE_SPEED
 from torchtitan_rl_ft.config.planning.memory_changes import MemoryChanges
+from torchtitan_rl_ft.config.planning.trainer_options import (
+    GPU_CHUNK_TOKENS,
+    LOSS_CHUNK,
+    SKIP_LAYERS,
+)
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.trainer.errors import PassTooLarge
 from torchtitan_rl_ft.trainer.group_link import GroupLink
@@ -47,6 +53,7 @@ from torchtitan_rl_ft.trainer.memory.history import (
     inherited,
     newest,
 )
+from torchtitan_rl_ft.trainer.memory.recomputation import PartialAC
 from torchtitan_rl_ft.trainer.process import heartbeat, preemption
 from torchtitan_rl_ft.trainer.titan import FullAC
 
@@ -64,7 +71,8 @@ KEYS = (
     "training.mixed_precision_param",
     "training.seq_len",
 )
-"""A run forgets its savings when one of these changes, or its parallelism, or its devices."""
+"""A run forgets its savings when one of these changes, or one of `BEFORE_SPEED`, or its
+parallelism, or its devices."""
 
 POLL_S = 0.25
 STANDBY = "standby"
@@ -74,11 +82,15 @@ class MemorySaver:
     def __init__(self, job: Resolved, abandon_pass: Callable[[], None]) -> None:
         """`abandon_pass` drops all that an unfinished pass has left in the model and the loss."""
         self._job, self._abandon_pass = job, abandon_pass
-        conditions = _device(), job.values["parallelism"], [job.get(key) for key in KEYS]
+        spent = [
+            (key, job.get(key)) for key, least in BEFORE_SPEED.items() if job.get(key) != least
+        ]
+        conditions = _device(), job.values["parallelism"], [*map(job.get, KEYS), *spent]
         self._changes = MemoryChanges(job.run_folder, History, conditions, "trainers")
         self._may_restart = is_supervised() and job.get("recovery.role_max_restarts") > 0
         self._patience_s = min(PATIENCE_S, job.get("recovery.below_minimum_timeout_s"))
-        self._checkpoints = False  # the model is built with full activation checkpointing
+        self.chunk_tokens: int = job.get(LOSS_CHUNK)
+        self._checkpoints = False  # every layer is checkpointed, and the loss's chunks are small
         self._step = self._commits = 0
         self._longest = self._fitted = 0  # of the rows that have passed; until the last commit
         self._committed_s = clock.now()
@@ -87,10 +99,14 @@ class MemorySaver:
 
     def applied_to(self, config: Any) -> Any:
         """The trainer's config from which to build the model."""
+        policy, skipped = config.activation_checkpoint, self._job.get(SKIP_LAYERS)
         if self.history.full_checkpointing and not (self.history.may_try and self._may_restart):
-            config = dataclasses.replace(config, activation_checkpoint=FullAC.Config())
-        self._checkpoints = isinstance(config.activation_checkpoint, FullAC.Config)
-        return config
+            policy, self.chunk_tokens = FullAC.Config(), min(self.chunk_tokens, GPU_CHUNK_TOKENS)
+        elif skipped:
+            policy = PartialAC.Config(**dataclasses.asdict(policy), skip_layers=skipped)
+        is_full = isinstance(policy, FullAC.Config) and not isinstance(policy, PartialAC.Config)
+        self._checkpoints = is_full and self.chunk_tokens <= GPU_CHUNK_TOKENS
+        return dataclasses.replace(config, activation_checkpoint=policy)
 
     def catch_up(self, batcher: MicroBatcher, link: GroupLink) -> None:
         """Take over the group's savings, and finish its wait. Collective. Raises PassTooLarge if

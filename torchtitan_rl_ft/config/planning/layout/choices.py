@@ -15,13 +15,22 @@ from torchtitan_rl_ft.config.origins import Source
 from torchtitan_rl_ft.config.planning.context_degrees import DEGREE as CONTEXT_DEGREE
 from torchtitan_rl_ft.config.planning.job_plan import JobPlan
 from torchtitan_rl_ft.config.planning.placement import DEVICE_OPTIONS, engine_ranks
+from torchtitan_rl_ft.config.planning.trainer_options import (
+    COMPILE,
+    GPU_CHUNK_TOKENS,
+    LOSS_CHUNK,
+    SKIP_LAYERS,
+)
 from torchtitan_rl_ft.config.resolve import Resolved
 
 PLACEMENT, ENGINES, ARGUMENTS = "rollout.placement", "rollout.engines", "rollout.engine_args"
 GROUPS, RANKS = "fault_tolerance.replica_groups", "fault_tolerance.ranks_per_group"
-MICRO_BATCH = "training.local_batch_size"
+MICRO_BATCH, OFFLOAD = "training.local_batch_size", "rollout.offload"
 SIZE_KEYS = (PLACEMENT, ENGINES, GROUPS, RANKS, MICRO_BATCH, CONTEXT_DEGREE)
-KEYS = (*SIZE_KEYS, ARGUMENTS, EXPERT_DEGREE)
+KEYS = (PLACEMENT, ENGINES, GROUPS, RANKS, CONTEXT_DEGREE, ARGUMENTS, EXPERT_DEGREE)
+
+BEFORE_SPEED = {SKIP_LAYERS: 0, LOSS_CHUNK: GPU_CHUNK_TOKENS, COMPILE: False, OFFLOAD: True}
+"""The values with which a layout must fit. speed.py then changes them."""
 
 NODE_GPUS = 8
 """Tensor, context and expert parallelism stay within so many GPUs. Larger groups are multiples."""
@@ -41,7 +50,11 @@ def is_planned(job: Resolved, key: str) -> bool:
 def is_open(job: Resolved, key: str) -> bool:
     """Whether the planner may set `key`. It adds to the user's engine arguments, unless those
     already say which GPUs an engine takes. Among tables of groups, it sizes only a sole table of
-    the policy."""
+    the policy. It spares layers from recomputation only if the user has not asked for that."""
+    if key == SKIP_LAYERS:
+        return (
+            job.is_free(key) and job.origins["activation_checkpoint.mode"].source is Source.CHOSEN
+        )
     if key not in (ENGINES, ARGUMENTS):
         return job.is_free(key)
     tables = job.get("rollout.groups")
@@ -62,7 +75,12 @@ def policy_arguments(job: Resolved) -> list[str]:
 def assign(job: Resolved, values: Mapping[str, Any]) -> Resolved:
     """The job with those of `values` that the planner may set."""
     taken = {key: value for key, value in values.items() if is_open(job, key)}
-    for key in (ARGUMENTS, EXPERT_DEGREE, CONTEXT_DEGREE):  # most jobs have no use for these
+    for key in (
+        ARGUMENTS,
+        EXPERT_DEGREE,
+        CONTEXT_DEGREE,
+        *BEFORE_SPEED,
+    ):  # not every job uses these
         if taken.get(key) == job.get(key):
             del taken[key]
     return job.with_layout(taken)
@@ -85,7 +103,7 @@ def default_layout(job: Resolved) -> Resolved:
     if not job.sections.fault_tolerance.enable and JobPlan.of(job.sections).trains:
         job = assign(job, {"fault_tolerance.enable": True})
     first = {PLACEMENT: "separate", ARGUMENTS: arguments(job, 1)}
-    first |= dict.fromkeys((EXPERT_DEGREE, CONTEXT_DEGREE, MICRO_BATCH), 1)
+    first |= dict.fromkeys((EXPERT_DEGREE, CONTEXT_DEGREE, MICRO_BATCH), 1) | BEFORE_SPEED
     job = job.with_layout({key: value for key, value in first.items() if is_planned(job, key)})
     plan, rollout = JobPlan.of(job.sections), job.sections.rollout
     ranks = max(1, _fewest_ranks(job) if job.is_free(RANKS) else job.get(RANKS))
@@ -156,6 +174,7 @@ def fixed_by_session(job: Resolved, session: Mapping[str, Any]) -> dict[str, Any
     """The values that reuse the engines of a kept session, given its frozen keys. Arguments that
     the user has changed since are left for the session to refuse."""
     fixed = {key: session[key] for key in (PLACEMENT, ENGINES, ARGUMENTS) if key in session}
+    fixed[OFFLOAD] = session.get(OFFLOAD, True)
     theirs = fixed.get(ARGUMENTS, [])
     planned = bool(theirs) and theirs[0].startswith(_TENSOR)
     if theirs[planned:] != _own_arguments(job):
@@ -199,6 +218,6 @@ def layouts(
         ranks = engine_ranks(words) if is_open(job, ARGUMENTS) else plan.policy_engines[0].ranks
         most = max(1, room // ranks - rollout.standby_engines)
         (engines,) = options(ENGINES, [most], plan.generates)
-        yield assign(
-            job, {GROUPS: groups, PLACEMENT: placement, ENGINES: engines, ARGUMENTS: words}
-        )
+        (offload,) = options(OFFLOAD, [job.get(OFFLOAD)], placement == "colocated")
+        sizes = {GROUPS: groups, PLACEMENT: placement, ENGINES: engines, ARGUMENTS: words}
+        yield assign(job, sizes | {OFFLOAD: offload})

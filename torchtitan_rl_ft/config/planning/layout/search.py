@@ -11,19 +11,17 @@ The goals, in order of priority:
 7. Have an engine to spare, then as few groups as 2 allows, and then separate GPUs for each side.
 
 If there is none, it looks for a layout that barely fits (`Search.tight`), and then for one that
-nearly does (`Search.nearest`).
+nearly does (`Search.nearest`). speed.py spends the memory that the chosen layout leaves.
 """
 
 from __future__ import annotations
 
 import functools
-import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
 from torchtitan_rl_ft.config.derived.groups import engine_groups, takes_versions
-from torchtitan_rl_ft.config.loading.automatic import data_parallel_parts
 from torchtitan_rl_ft.config.planning import cluster_placement, engine_memory
 from torchtitan_rl_ft.config.planning.context_degrees import DEGREE as CONTEXT_DEGREE
 from torchtitan_rl_ft.config.planning.context_degrees import higher_degrees
@@ -36,8 +34,11 @@ from torchtitan_rl_ft.config.planning.layout.choices import (
     ARGUMENTS,
     MICRO_BATCH,
     NODE_GPUS,
+    OFFLOAD,
     assign,
+    is_open,
 )
+from torchtitan_rl_ft.config.planning.layout.speed import Speed, batch_parts
 from torchtitan_rl_ft.config.planning.memory import GIB
 from torchtitan_rl_ft.config.planning.step_time import step_time
 from torchtitan_rl_ft.config.resolve import Resolved
@@ -49,11 +50,8 @@ SLACK, SLACK_S = 1.1, 5.0
 WEIGHTS_SHARE = 0.5
 """An engine gets no further GPUs once its weights leave the rest of its memory to the cache."""
 
-MICRO_BATCH_TOKENS = 16384
-"""Enough to keep a GPU busy."""
-
 HEADROOM = 0.9
-"""A micro-batch grows only while the trainer's estimate stays within this share of a GPU."""
+"""Memory is spent on speed only while the trainer's estimate stays within this share of a GPU."""
 
 EXCESSES_GIB = (0.5, 1.0, 1.5, 2.0)
 """A trainer's estimate may be this much too high, so a job is tried with a warning, not refused."""
@@ -129,10 +127,10 @@ class Search:
             if (plan := self._place(chosen.plan)) is None:
                 continue
             if self._fits_hosts(chosen.job, plan):
-                return chosen.job
+                return self._fastest(chosen)
             placeable.append(chosen)
         if placeable:
-            return placeable[0].job
+            return self._fastest(placeable[0])
         return None if self.tight else replace(self, tight=True).best()
 
     def nearest(self) -> Resolved | None:
@@ -152,11 +150,19 @@ class Search:
                     yield job, plan
 
     def _candidate(self, job: Resolved, plan: JobPlan) -> Candidate:
-        job = self._with_micro_batch(job, plan)  # FSDP's traffic depends on it
-        step_s, earlier = self._step_s(job, plan), self.earlier
-        same = earlier is not None and all(earlier.get(k) == job.get(k) for k in choices.KEYS)
-        same = same and self._step_s(earlier, JobPlan.of(earlier.sections)) == step_s
-        return Candidate(job, plan, plan.devices_needed, step_s, same)
+        speed = self._speed(plan)
+        *_, sized = speed.micro_batches(job) if speed else [job]  # FSDP's traffic depends on it
+        step_s = self._step_s(sized, plan)
+        return Candidate(job, plan, plan.devices_needed, step_s, self._is_earlier(sized, step_s))
+
+    def _is_earlier(self, job: Resolved, step_s: float) -> bool:
+        """Whether the run's last job had this layout, and would take as long with it."""
+        earlier = self.earlier
+        if earlier is None or any(earlier.get(key) != job.get(key) for key in choices.KEYS):
+            return False
+        chosen = [key for key in (MICRO_BATCH, *choices.BEFORE_SPEED) if is_open(job, key)]
+        earlier = assign(earlier, {key: job.get(key) for key in chosen})
+        return self._step_s(earlier, JobPlan.of(earlier.sections)) == step_s
 
     def group_shapes(self) -> Iterator[Resolved]:
         experts = self.model.experts.count if self.model and self.model.experts else 0
@@ -243,31 +249,24 @@ class Search:
             if host.memory_bytes
         )
 
-    def _with_micro_batch(self, job: Resolved, plan: JobPlan) -> Resolved:
-        rl = job.sections.rl
+    def _speed(self, plan: JobPlan) -> Speed | None:
         if not (self.model and self.gpu_bytes and plan.trains):
-            return job
-        if job.get(CONTEXT_DEGREE) > 1:  # more rows would take the memory that it is meant to save
-            return job
-        samples = rl.groups_per_step * rl.samples_per_prompt / rl.updates_per_batch
-        parts = _batch_parts(job, plan)
-        most = min(math.ceil(samples / parts), MICRO_BATCH_TOKENS // job.get("training.seq_len"))
-        for power in range(1, most.bit_length()):
-            larger = assign(job, {MICRO_BATCH: 2**power})
-            if not self.fits(larger, plan, plan.trainers, HEADROOM):
-                break
-            job = larger
-        return job
+            return None
+        node_gpus = max(len(host.gpus) for host in self.hosts)
+        return Speed(
+            self.model, plan, node_gpus, lambda job: self.fits(job, plan, plan.trainers, HEADROOM)
+        )
 
-
-def _batch_parts(job: Resolved, plan: JobPlan) -> int:
-    return data_parallel_parts(plan.trainers.count, plan.trainers.ranks, job.values["parallelism"])
+    def _fastest(self, chosen: Candidate) -> Resolved:
+        if (speed := self._speed(chosen.plan)) is None:
+            return chosen.job
+        return speed.fastest(chosen.job, engines_may_stay=OFFLOAD not in self.fixed)
 
 
 def _preferred(candidates: Sequence[Candidate]) -> Candidate:
     def before_speed(each: Candidate) -> tuple[bool, bool, bool, int, int]:
         plan, rl = each.plan, each.job.sections.rl
-        busy = _batch_parts(each.job, plan) <= rl.groups_per_step * rl.samples_per_prompt
+        busy = batch_parts(each.job, plan) <= rl.groups_per_step * rl.samples_per_prompt
         whole = each.job.get(CONTEXT_DEGREE) == 1
         return plan.trainers.count > plan.min_trainers, whole, busy, each.gpus, rl.groups_per_step
 

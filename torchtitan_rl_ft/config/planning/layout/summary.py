@@ -7,9 +7,15 @@ from torchtitan_rl_ft.config.errors import counted
 from torchtitan_rl_ft.config.planning.context_degrees import DEGREE as CONTEXT_DEGREE
 from torchtitan_rl_ft.config.planning.host_copies import CopyUses
 from torchtitan_rl_ft.config.planning.job_plan import JobPlan
-from torchtitan_rl_ft.config.planning.layout.choices import MICRO_BATCH
+from torchtitan_rl_ft.config.planning.layout.choices import (
+    BEFORE_SPEED,
+    MICRO_BATCH,
+    OFFLOAD,
+    is_planned,
+)
 from torchtitan_rl_ft.config.planning.layout.search import Search
 from torchtitan_rl_ft.config.planning.memory import GIB
+from torchtitan_rl_ft.config.planning.trainer_options import COMPILE, SKIP_LAYERS
 from torchtitan_rl_ft.config.resolve import Resolved
 
 
@@ -29,8 +35,19 @@ def summary(job: Resolved, where: str) -> str:
         parts[0] += f" (context parallelism {degree})"
     return (
         f"layout for {where}: {' and '.join(parts)}{', colocated' * plan.colocated}, micro-batch "
-        f"{job.get(MICRO_BATCH)}; a trainer fault {_fault_cost(job, plan)}"
+        f"{job.get(MICRO_BATCH)}{_for_speed(job)}; a trainer fault {_fault_cost(job, plan)}"
     )
+
+
+def _for_speed(job: Resolved) -> str:
+    """What the planner has spent memory on."""
+    said = {
+        SKIP_LAYERS: f"no recomputation in {counted(job.get(SKIP_LAYERS), 'layer')}",
+        COMPILE: "compiled",
+        OFFLOAD: "no offloading",
+    }
+    changed = [key for key in said if is_planned(job, key) and job.get(key) != BEFORE_SPEED[key]]
+    return "".join(f", {said[key]}" for key in changed)
 
 
 def machine(search: Search) -> str:
@@ -45,7 +62,7 @@ def machine(search: Search) -> str:
 def _fault_cost(job: Resolved, plan: JobPlan) -> str:
     if plan.trainers.count > plan.min_trainers:
         unit = "window" if in_windows(job.sections.fault_tolerance) else "step"
-        pause = ", and a pause while the replacement loads" * plan.colocated
+        pause = ", and a pause while the replacement loads" * job.sections.rollout.takes_turns
         return f"costs part of a {unit}{pause}"
     if plan.trainers.count > 1:
         return "pauses training until the group is replaced"

@@ -72,7 +72,8 @@ def _largest_need(start: Start, job: Resolved, use: GpuUse) -> tuple[int, str]:
     """The bytes and the name of the largest role on a GPU. No name if the job does not use it."""
     ((_, roles),) = loads(job, start.placed(), start.size)
     here = [role for role in roles if use.gpu in role.gpus]
-    return max(((r.memory.device_bytes if r.memory else 0, r.name) for r in here), default=(0, ""))
+    needs = ((r.memory.device_bytes + r.memory.beside if r.memory else 0, r.name) for r in here)
+    return max(needs, default=(0, ""))
 
 
 def _use_by_others(start: Start) -> Iterator[GpuUse]:

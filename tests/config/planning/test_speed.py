@@ -1,0 +1,110 @@
+"""What an automatic layout does with the memory that it has left."""
+
+from dataclasses import replace
+
+import pytest
+
+from torchtitan_rl_ft.base.host.gpus import Gpu, assume_gpus
+from torchtitan_rl_ft.config.derived.session_identity import frozen
+from torchtitan_rl_ft.config.planning.job_plan import Host, JobPlan
+from torchtitan_rl_ft.config.planning.layout.choices import (
+    BEFORE_SPEED,
+    MICRO_BATCH,
+    OFFLOAD,
+    default_layout,
+)
+from torchtitan_rl_ft.config.planning.layout.search import HEADROOM
+from torchtitan_rl_ft.config.planning.layout.speed import compiles_by_default
+from torchtitan_rl_ft.config.planning.memory import GIB, trainer_rank
+from torchtitan_rl_ft.config.planning.text import render
+from torchtitan_rl_ft.config.planning.trainer_options import COMPILE, LOSS_CHUNK, SKIP_LAYERS
+from torchtitan_rl_ft.config.resolve import resolve
+from torchtitan_rl_ft.job.preflight.auto_layout import Planner
+from torchtitan_rl_ft.job.preflight.checks import check
+from torchtitan_rl_ft.models.architecture import Architecture, Experts
+from torchtitan_rl_ft.models.rope import Rope
+from torchtitan_rl_ft.models.size import ModelSize
+
+QWEN3 = Architecture(
+    **dict(dim=1024, hidden_dim=3072, layers=28, heads=16, kv_heads=8, head_dim=128),
+    **dict(vocab_size=151936, norm_eps=1e-6, max_positions=40960, qk_norm=True),
+    rope=Rope(1e6, "default", {}),
+    tied_embeddings=True,
+)
+SIZE, RECIPE = ModelSize.of(QWEN3), "--job.config_file=qwen3_gsm8k_1gpu.toml"
+KEYS = (MICRO_BATCH, SKIP_LAYERS, LOSS_CHUNK, COMPILE, OFFLOAD)
+
+
+@pytest.fixture(autouse=True)
+def empty_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def choose(gib, *keys, earlier=None, session=None):
+    host = Host("", 1, True, (Gpu("0", gib * GIB),))
+    with assume_gpus(host.gpus):
+        chosen = Planner(QWEN3).on_host(earlier or resolve([RECIPE, *keys]), host, session)
+        assert chosen.fits and check(chosen.job).problems == []
+    return chosen
+
+
+def settings(job):
+    return tuple(map(job.get, KEYS))
+
+
+def needed(job):
+    needs = trainer_rank(job, SIZE, on_gpu=True)
+    return needs.device_bytes + (needs.beside or GIB)
+
+
+def test_a_large_gpu_gets_every_setting_at_its_fastest():
+    chosen = choose(139)
+    assert settings(chosen.job) == (32, 28, 8192, True, False)
+    assert "micro-batch 32, no recomputation in 28 layers, compiled, no offloading;" in chosen.text
+    plan = JobPlan.of(chosen.job.sections).on_host((Gpu("0", 139 * GIB),))
+    table = "\n".join(render(chosen.job, plan, SIZE))
+    assert "stays on the GPU, beside an engine's" in table and "grows" not in table
+
+
+def test_a_small_gpu_recomputes_only_as_many_layers_as_it_must():
+    job = choose(24, f"--{MICRO_BATCH}=8").job
+    skipped = job.get(SKIP_LAYERS)
+    assert 0 < skipped < 28 and job.get(OFFLOAD)
+    assert needed(job) <= HEADROOM * 24 * GIB < needed(job.with_layout({SKIP_LAYERS: skipped + 1}))
+
+
+@pytest.mark.parametrize("gib", [24, 48, 80])
+def test_a_tenth_of_the_gpu_stays_free(gib):
+    assert needed(choose(gib).job) <= HEADROOM * gib * GIB
+
+
+def test_the_users_keys_stay():
+    keys = [f"--{MICRO_BATCH}=3", "--activation_checkpoint.mode=full", f"--{LOSS_CHUNK}=512"]
+    job = choose(139, *keys, f"--{COMPILE}=false", f"--{OFFLOAD}=true").job
+    assert settings(job) == (3, 0, 512, False, True)
+    assert choose(139, f"--{SKIP_LAYERS}=5").job.get(SKIP_LAYERS) == 5
+
+
+def test_a_run_that_moves_to_another_gpu_is_planned_afresh():
+    large, small = choose(139).job, choose(24).job
+    assert settings(choose(24, earlier=large).job) == settings(small) != settings(large)
+    assert settings(default_layout(large)) == (1, *BEFORE_SPEED.values())
+
+
+@pytest.mark.parametrize("offload", [True, False])
+def test_a_kept_engine_keeps_its_way_of_sharing_the_gpu(offload):
+    chosen = choose(139, session=frozen(choose(139, f"--{OFFLOAD}={offload}".lower()).job))
+    assert chosen.keeps_engines and chosen.job.get(OFFLOAD) == offload
+
+
+def test_only_what_is_tested_compiles_by_default():
+    assert compiles_by_default(resolve([]), SIZE)
+    experts = Experts(count=8, active=2, normalized=True)
+    for model in (replace(SIZE, wrapped="gemma3_text"), replace(SIZE, experts=experts)):
+        assert not compiles_by_default(resolve([]), model)
+    for key in (
+        "--parallelism.tensor_parallel_degree=2",
+        "--rl.loss_function=losses:own",
+        "--debug.deterministic=true",
+    ):
+        assert not compiles_by_default(resolve([key]), SIZE)
