@@ -80,6 +80,7 @@ FEATURES = {
         "rl.kl_coef": 0.1,
         "rl.entropy_coef": 0.01,
     },
+    "residence": ONE_GROUP | COLOCATED | {"rollout.offload": False},
     "cpu_offload": {
         **TWO_GROUPS,
         **COLOCATED,

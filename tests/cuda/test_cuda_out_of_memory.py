@@ -11,6 +11,10 @@ from trainer_run import TrainerRun, steps_of
 
 from torchtitan_rl_ft.base.events.log import Kind
 from torchtitan_rl_ft.base.exit_codes import ExitCode
+from torchtitan_rl_ft.config.planning.engine_options import GPU_CONTEXT
+from torchtitan_rl_ft.config.planning.memory import trainer_rank
+from torchtitan_rl_ft.config.planning.model_sizes import policy_size
+from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.models.tiny import TinySpec, make_tiny_model
 
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(400)]
@@ -74,3 +78,17 @@ def test_a_job_that_can_never_fit_tries_checkpointing_and_names_the_remedies(tmp
     assert "ran out of GPU memory with one sample of 4096 tokens and full activation" in error
     assert "fault_tolerance.ranks_per_group" in error
     assert job.attempts("trainer-0") <= 3 and not job.left(within_s=10)
+
+
+def test_a_resident_trainer_leaves_the_engine_its_memory_even_if_it_can_never_fit(tmp_path):
+    model = make_tiny_model(tmp_path / "model", 0, TinySpec(max_positions=4096))
+    keys = {"training.seq_len": 4096, "model.hf_assets_path": str(model), "rollout.offload": False}
+    with NullGpuJob(tmp_path, KEYS | keys, gpus=1) as job:
+        planned = resolve([f"--job.config_file={job.write_keys()}"])
+        engine = trainer_rank(planned, policy_size(planned), on_gpu=True).beside
+        job.env["NULL_GPU_MIB"] = str(((engine + GPU_CONTEXT) >> 20) + MIB)
+        job.run(ends=ExitCode.FAILED)
+    assert allocator_failed(job) and warned(job, "turning on full activation checkpointing")
+    (error,) = job.error_lines()
+    assert "set rollout.offload = true" in error
+    assert job.attempts("trainer-0") <= 3 and job.attempts("engine-0") == 1

@@ -4,16 +4,22 @@ Each engine has only what the plan leaves it of the GPU, so a reserve that is to
 the allocator's own error.
 """
 
+import math
 from pathlib import Path
 
 import pytest
 from null_gpu.engine import trace_engines
+from null_gpu.trace import Case
 
+from torchtitan_rl_ft.config.derived.groups import engine_groups
+from torchtitan_rl_ft.config.planning.engine_memory import engine
 from torchtitan_rl_ft.config.planning.engine_options import GIB, MIB
+from torchtitan_rl_ft.config.planning.model_sizes import policy_size
 
 pytestmark = [pytest.mark.extended, pytest.mark.cold, pytest.mark.timeout(700)]
 
 LORA = "configs/qwen3_4b_lora_1gpu.toml"
+RESIDENT = "--rollout.placement=colocated --rollout.offload=false --rollout.engines=1"
 SEPARATE = "--rollout.placement=separate --rl.groups_per_step=64"
 
 
@@ -76,6 +82,17 @@ def test_an_engine_fills_a_small_gpu_and_survives_its_heaviest_load(case, sample
 )
 def test_other_kinds_of_engine_match_their_estimates(case):
     traced(case)
+
+
+def test_a_resident_engine_needs_no_more_than_its_estimate(tmp_path):
+    """Only that much is free, as if it restarted beside a trainer that has taken all the rest."""
+    text = f"qwen3-0.6b:4 1 {{}} {LORA} --lora.rank=0 --job.layout=manual {RESIDENT}"
+    job = Case(text.format(139)).job(tmp_path)
+    needs = engine(job, engine_groups(job.sections.rollout)[0], policy_size(job), on_gpu=True)
+    found = traced(text.format(math.ceil(needs.device_bytes / GIB * 100) / 100))
+    assert found.cache_tokens == 257 * 1024 and found.released is None
+    assert found.phases["most requests"].requests == 256
+    assert "prefill CUDA graph end" in found.log
 
 
 def test_an_engine_with_latent_attention_has_the_estimated_cache():

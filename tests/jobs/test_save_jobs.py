@@ -155,6 +155,31 @@ def test_a_kill_and_a_preemption_during_writes_leave_no_trace(tmp_path):
     assert share_of_update(*map(load_weights, folders)) == 0
 
 
+def test_kills_leave_no_trace_if_both_sides_stay_on_the_device(tmp_path):
+    with GatedJob(tmp_path / "struck", f"{COLOCATED} --rollout.offload false") as job:
+        job.allow_half_of(2)
+        job.start(*job.keys)
+        wait_for_snapshot_of(job, 2)
+        job.strike("trainer-0")
+        job.wait_event(Kind.MEMORY_SNAPSHOT)
+        job.run_into_answers_of(5)
+        job.strike("engine-0")
+        job.run_to_half_of(7)
+        job.strike("serving")
+        job.finish()
+        assert [(e.phase, e.step) for e in job.events(Kind.MEMORY_SNAPSHOT)] == [("restored", 2)]
+        assert [job.attempts(name) for name in ("trainer-0", "engine-0")] == [2, 2]
+        assert not job.events(Kind.MEMORY) and job.events(Kind.RUN)[0].data["colocated"]
+
+    with GatedJob(tmp_path / "turns", COLOCATED) as turns:
+        turns.allow_half_of(STEPS)
+        turns.start(*turns.keys).finish()
+        assert assert_turns(turns) > STEPS
+    runs = turns.folder.path, job.folder.path
+    weights = map(load_weights, (runs[0] / "model", runs[0] / "export", runs[1] / "export"))
+    assert share_of_update(*weights) == 0
+
+
 # The writer of an asynchronous checkpoint is lost -----------------------------------------
 
 SAVED = 2

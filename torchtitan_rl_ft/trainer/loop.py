@@ -19,8 +19,8 @@
 
 A refused attempt changes neither the parameters, the optimizer, the scheduler, the random numbers
 nor the data position. If an attempt fails because a group was lost, the survivors reuse their
-gradients in the next attempt. A colocated group gives its devices to the engines while it waits for
-a batch or a quorum. When the job is preempted, a group abandons the quorum, pass, all-reduce or
+gradients in the next attempt. A group that takes turns frees its devices while it waits for a batch
+or a quorum. When the job is preempted, a group abandons the quorum, pass, all-reduce or
 publish that it is in, and saves the last commit (process/preemption.py).
 """
 
@@ -74,7 +74,7 @@ class Loop:
         publisher: Sends the weights to serving.
         exporter: Writes an export when rollout orders one.
         saver: Saves checkpoints.
-        turns: Hands the devices to the engines and takes them back, in a colocated job.
+        turns: Hands the devices to the engines and takes them back, if the two take turns.
         dumps: Writes each step's training data for debugging, if the job asks for that.
         guards: Checks losses and gradients for wrong values.
         state_check: Checks the weights and the optimizer's state against their checksums.

@@ -47,6 +47,7 @@ from torchtitan_rl_ft.trainer.checkpoint.initial import load_weights
 from torchtitan_rl_ft.trainer.checkpoint.manager import RLCheckpointManager
 from torchtitan_rl_ft.trainer.checkpoint.random_state import RandomState, seed_all
 from torchtitan_rl_ft.trainer.colocation.device_turns import first_turn
+from torchtitan_rl_ft.trainer.colocation.residence import leave_room_for_engine
 from torchtitan_rl_ft.trainer.config import TrainerConfig
 from torchtitan_rl_ft.trainer.context_parallel.layout import GroupLayout, with_split_rows
 from torchtitan_rl_ft.trainer.diagnostics import flight_record
@@ -207,6 +208,7 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
 
     @override
     def init_distributed(self) -> ParallelDims:
+        leave_room_for_engine(self._job, self.device)
         if self.config.fault_tolerance.enable:
             nccl.disable_monitor()
         parallel_dims = super().init_distributed()

@@ -48,6 +48,17 @@ def test_each_device_counts_once(layout, devices, training):
     assert (found.paper.ratio, lost(found.strict)["trainer"]) == (0.75, {"wait": 5 * training})
 
 
+def test_a_device_counts_once_if_nobody_hands_it_over():
+    log = job(ranks={"trainer": 1, "engine": 1})
+    log.events[0].data["colocated"] = True
+    for _ in range(5):
+        log.rollout(2.0)
+        log.train(3.0)
+    found = measure(log.events)
+    assert found.wall_s == found.slot_s == 35
+    assert found.strict.ratio == pytest.approx(25 / 35)
+
+
 def test_a_lone_groups_restart_costs_one_device():
     log = job()
     steps(log, 2)

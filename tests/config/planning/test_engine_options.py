@@ -26,7 +26,9 @@ from torchtitan_rl_ft.config.planning.engine_options import (
     RELEASE_GRAPHS_ENV,
     RUNNING,
     STATE_RATIO,
+    STATES,
     STATIC_FRACTION,
+    TOKENS,
     WINDOW_RATIO,
     mean_context,
 )
@@ -40,6 +42,7 @@ from torchtitan_rl_ft.models.size import ModelSize, read_dimensions
 from torchtitan_rl_ft.serving.engines import environment, launch
 from torchtitan_rl_ft.serving.engines.external import ExternalIncarnation
 from torchtitan_rl_ft.serving.engines.launch import SGLangCommands
+from torchtitan_rl_ft.serving.engines.out_of_memory import Shortage
 
 DENSE = dict(
     architectures=["Qwen3ForCausalLM"],
@@ -73,6 +76,7 @@ RECURRENT = DENSE | dict(
 )
 WINDOWED = MODELS["gemma4-31b"]
 COLOCATED, IN_PLACE = "--rollout.placement=colocated", "--rollout.pause_mode=in_place"
+RESIDENT = COLOCATED, "--rollout.offload=false"
 LONG = "--rollout.max_response_tokens=32768"
 IMAGES = "--data.max_image_pixels=602112"  # with which a prefix cache stays
 PARAMETERS = 4 * 10**9
@@ -92,7 +96,7 @@ class Engine:
         rollout, load, self.gpu = job.sections.rollout, peak_load(job), gib * GIB
         self.size = ModelSize(**vars(read_dimensions(folder)), parameters=PARAMETERS)
         self.memory = engine_memory.engine(job, engine_groups(rollout)[0], self.size, on_gpu=True)
-        commands = SGLangCommands(
+        self.commands = commands = SGLangCommands(
             rollout,
             folder,
             job.run_folder,
@@ -236,6 +240,64 @@ def test_colocated_engines_release_their_graphs_unless_the_user_objects(monkeypa
         assert other.memory.options.idle_graph_bytes == idle + 512 * MIB
     alone, beside = (memory.trainer_rank(e.job, e.size, on_gpu=True) for e in others)
     assert beside.device_bytes - alone.device_bytes == idle + 512 * MIB
+
+
+@pytest.mark.parametrize("gib", [80, 139])
+@pytest.mark.parametrize(
+    ("keys", "given", "samples", "running"),
+    [
+        ([], [], 256, 256),
+        (["--rollout.engines=2"], [], 128, 128),
+        (["--rl.groups_per_step=20"], [], 160, 256),
+        (["--rl.groups_per_step=64", "--rl.samples_per_prompt=16"], [], 512, 512),
+        ([], [f"{RUNNING}=100"], 100, 100),
+    ],
+)
+def test_a_resident_engine_caches_its_share_of_a_batch(keys, given, samples, running, gib):
+    small = DENSE | {"num_hidden_layers": 8}
+    engine, tokens = Engine(*RESIDENT, *keys, given=given, model=small, gib=gib), samples * 1024
+    assert int(engine[TOKENS]) == engine.memory.cache_tokens(engine.gpu) == tokens + 1024
+    assert int(engine[RUNNING]) == int(engine[GRAPH_BATCH]) == running
+    assert engine.memory.device["KV cache"] == int(engine[TOKENS]) * engine.memory.token_bytes
+    assert engine.memory.holds_a_sample(engine.gpu)
+
+
+def test_a_resident_engine_releases_nothing_and_keeps_its_prefill_graphs():
+    engine = Engine(*RESIDENT, gib=139)
+    assert not {"--enable-memory-saver", "--disable-prefill-cuda-graph"} & set(engine.argv)
+    assert RELEASE_GRAPHS_ENV not in engine.env
+    assert engine.fingerprint != Engine(COLOCATED, gib=139).fingerprint
+    # SGLang holds back a share of what was free, which a trainer that starts later must not find.
+    slack = (1 - float(engine[STATIC_FRACTION])) * engine.gpu
+    assert slack < engine.memory.device["buffers"]
+
+
+def test_the_users_limit_sizes_a_resident_engine():
+    usual, own = Engine(*RESIDENT), Engine(*RESIDENT, given=[f"{TOKENS}=5000"])
+    assert sum(word.startswith(TOKENS) for word in own.argv) == 1
+    saved = (int(usual[TOKENS]) - 5000) * own.memory.token_bytes
+    assert usual.memory.device_bytes - own.memory.device_bytes == saved
+    starved = Engine(*RESIDENT, given=[f"{TOKENS}=1000"])
+    assert own.memory.holds_a_sample(own.gpu) and not starved.memory.holds_a_sample(own.gpu)
+
+
+@pytest.mark.parametrize(("keys", "each"), [([], 1), ([IMAGES], 5), ([IMAGES, IN_PLACE], 1)])
+def test_a_resident_engine_has_states_for_a_batch(keys, each):
+    engine = Engine(*RESIDENT, *keys, model=RECURRENT, gib=139)
+    assert int(engine[STATES]) == 256 * each and engine[STATE_RATIO] is None
+    assert engine.argv.count(NO_PREFIX_CACHE) == (each == 1)
+    assert engine.memory.most_requests(engine.gpu) == 256
+    states = (256 * each + 1) * engine.memory.options.state_bytes
+    assert engine.memory.device["recurrent states"] == states
+
+
+def test_a_resident_engine_that_runs_out_of_memory_restarts_with_a_smaller_cache():
+    engine = Engine(*RESIDENT, gib=139)
+    assert engine.commands.adapt(0, Shortage("CUDA out of memory", at_work=True), 0)[0]
+    with assume_gpus([Gpu("0", engine.gpu)]):
+        command = prepared(engine.commands)
+    command.scratch[""].rmdir()
+    assert int(option(command.nodes[0], (TOKENS,))) == round(0.9 * int(engine[TOKENS]))
 
 
 def test_derived_options_do_not_keep_an_engine_from_being_adopted():

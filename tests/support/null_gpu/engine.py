@@ -95,7 +95,7 @@ class _Engine:
         job, gpu_bytes = Case(text).job(folder), Case(text).gpu_bytes
         self.rollout = rollout = job.sections.rollout
         self.model, self.log = model_folder(job), folder / "engine.log"
-        self.colocated = rollout.placement == "colocated"
+        self.colocated = rollout.takes_turns
         shapes = read_architecture(self.model).tensor_shapes()
         save_tokenizer(self.model)
         self.images, self.packs = images.store(job, 16), job.run_folder.images

@@ -42,12 +42,15 @@ class NullGpuJob(Job):
         if keys.get("rollout.placement") == "colocated":
             self.keys["rollout.engines"] = gpus
 
-    def launch(self, *faults: str) -> None:
-        """Start or resume the run."""
+    def write_keys(self, *faults: str) -> Path:
         keys = self.keys | {"chaos.enable": bool(faults), "chaos.faults": faults}
         file = self.folder.path.with_name("job.toml")
         file.write_text("".join(f"{key} = {json.dumps(value)}\n" for key, value in keys.items()))
-        self.spawn(SUPERVISOR, *COMMAND, "run", str(file))
+        return file
+
+    def launch(self, *faults: str) -> None:
+        """Start or resume the run."""
+        self.spawn(SUPERVISOR, *COMMAND, "run", str(self.write_keys(*faults)))
 
     def run(self, *faults: str, ends: ExitCode = ExitCode.DONE) -> None:
         """Like `launch`, and wait for the job's end."""

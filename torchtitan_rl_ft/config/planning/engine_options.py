@@ -208,7 +208,7 @@ class EngineOptions:
         if not self.seeded:
             found.append("--enable-fp32-lm-head")
         if self.releases_graphs and not self._has(*_PREFILL_GRAPHS):
-            found.append("--disable-prefill-cuda-graph")  # these cannot be released
+            found.append("--disable-prefill-cuda-graph")  # each release copies them to the host
         if self._drops_prefix_cache(gpu_bytes):
             found.append(NO_PREFIX_CACHE)
         if self.state_bytes and not self._has(STATE_RATIO, STATES):
@@ -224,6 +224,15 @@ class EngineOptions:
                 found.append(f"{STATIC_FRACTION}={self.static_fraction(gpu_bytes)}")
         if not self._has(RUNNING) and (limit := self.running_requests(gpu_bytes)) < math.inf:
             found.append(f"{RUNNING}={limit * self.sharding.attention_groups:.0f}")
+        return found
+
+    def for_fraction(self, fraction: float) -> list[str]:
+        """The options of a restart with another static fraction. A resident engine's cache does not
+        depend on that, so its limit on tokens falls by the same share."""
+        found = [f"{STATIC_FRACTION}={fraction}"]
+        if self.resident and (share := fraction / self.number(STATIC_FRACTION, 1)) < 1:
+            tokens = max(share * self.number(TOKENS, 0), 2 * self.longest_sample)
+            found.append(f"{TOKENS}={min(tokens, self.number(TOKENS, tokens)):.0f}")
         return found
 
     def variables(self) -> dict[str, str]:

@@ -39,9 +39,8 @@ class EngineGuard(Reviewer):
     def __init__(self, context: RolloutContext, groups: GroupPool) -> None:
         self._context, self._journal, self._groups = context, context.journal, groups
         self._scoring, plan = context.ledger.scoring, JobPlan.of(context.config)
-        self._probes = BatchProbes(
-            optional=not plan.sections.rollout.takes_turns
-        )  # there each moves the state
+        # If the sides take turns, each probe moves the state.
+        self._probes = BatchProbes(optional=not plan.sections.rollout.takes_turns)
         own = sum(len(engines.names) for engines in plan.policy_engines)
         self._has_peers = own + len(context.config.rollout.external_urls) > 1
         self._head: tuple[int, list[GroupOrigin]] = 0, []

@@ -1,4 +1,4 @@
-"""Hands device memory back and forth between colocated engines and trainers.
+"""Hands device memory back and forth between engines and trainers that take turns.
 
 A trainer rank takes a claim (base/liveness/device_claims.py), asks for `release`, and allocates
 once no engine holds memory. Engines start or restore their memory only while no rank has a claim.

@@ -26,7 +26,6 @@ from torchtitan_rl_ft.config.planning.engine_options import (
     GIB,
     GPU_CONTEXT,
     LARGE_GPU,
-    STATIC_FRACTION,
     EngineOptions,
     cpu_arguments,
 )
@@ -198,7 +197,7 @@ class SGLangCommands:
             warning = fraction.try_configured() or warning
         self._started[slot] = _Start(fraction, fraction.value, clock.now())
         if fraction.value != fraction.configured:  # after the user's, so that it wins
-            shared.append(f"{STATIC_FRACTION}={fraction.value}")
+            shared += self._options(plan.group).for_fraction(fraction.value)
         if len(hosts) > 1:
             variables[sglang_stages.FOLDER_ENV] = str(self._folder.path)
         elif first.node and len(places) == 1:  # keeps the store on loopback
