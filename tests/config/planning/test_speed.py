@@ -6,11 +6,13 @@ import pytest
 
 from torchtitan_rl_ft.base.host.gpus import Gpu, assume_gpus
 from torchtitan_rl_ft.config.derived.session_identity import frozen
+from torchtitan_rl_ft.config.loading.command_line import Override
 from torchtitan_rl_ft.config.planning.job_plan import Host, JobPlan
 from torchtitan_rl_ft.config.planning.layout.choices import (
     BEFORE_SPEED,
     MICRO_BATCH,
     OFFLOAD,
+    PLACEMENT,
     default_layout,
 )
 from torchtitan_rl_ft.config.planning.layout.search import HEADROOM
@@ -40,11 +42,12 @@ def empty_folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
 
-def choose(gib, *keys, earlier=None, session=None):
-    host = Host("", 1, True, (Gpu("0", gib * GIB),))
+def choose(gib, *keys, earlier=None, session=None, gpus=1):
+    host = Host("", gpus, True, tuple(Gpu(str(n), gib * GIB) for n in range(gpus)))
     with assume_gpus(host.gpus):
         chosen = Planner(QWEN3).on_host(earlier or resolve([RECIPE, *keys]), host, session)
-        assert chosen.fits and check(chosen.job).problems == []
+        found = check(chosen.job)
+    assert chosen.fits and found.problems == found.warnings == []
     return chosen
 
 
@@ -78,6 +81,10 @@ def test_a_tenth_of_the_gpu_stays_free(gib):
     assert needed(choose(gib).job) <= HEADROOM * gib * GIB
 
 
+def test_the_recipe_takes_one_gpu_of_many():
+    assert JobPlan.of(choose(80, gpus=4).job.sections).devices_needed == 1
+
+
 def test_the_users_keys_stay():
     keys = [f"--{MICRO_BATCH}=3", "--activation_checkpoint.mode=full", f"--{LOSS_CHUNK}=512"]
     job = choose(139, *keys, f"--{COMPILE}=false", f"--{OFFLOAD}=true").job
@@ -89,6 +96,13 @@ def test_a_run_that_moves_to_another_gpu_is_planned_afresh():
     large, small = choose(139).job, choose(24).job
     assert settings(choose(24, earlier=large).job) == settings(small) != settings(large)
     assert settings(default_layout(large)) == (1, *BEFORE_SPEED.values())
+
+
+def test_a_resume_may_set_what_the_planner_had_built_on():
+    earlier = choose(139).job.with_overrides([Override("activation_checkpoint.mode", "none")])
+    assert choose(139, earlier=earlier).job.get(SKIP_LAYERS) == 0
+    apart = default_layout(choose(139).job.with_overrides([Override(PLACEMENT, "separate")]))
+    assert not any(OFFLOAD in text for text in (*check(apart).problems, *check(apart).warnings))
 
 
 @pytest.mark.parametrize("offload", [True, False])

@@ -120,7 +120,9 @@ TITAN_MARKERS: dict[str, list[Marker]] = {
         Unused(unless("rollout.load_debug_rollout_data", "")),
     ],
     "activation_checkpoint": [MUTABLE],
-    "activation_checkpoint.mode": [GpuDefault("full", "to save GPU memory")],
+    "activation_checkpoint.mode": [
+        GpuDefault("full", "to save GPU memory, except in activation_checkpoint.skip_layers")
+    ],
     "activation_checkpoint.skip_layers": [_in_modes("full")],
     "activation_checkpoint.preserve_rng_state": [_in_modes("selective", "full")],
     "activation_checkpoint.determinism_check": [_in_modes("selective", "full")],
