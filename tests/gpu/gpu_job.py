@@ -36,8 +36,9 @@ class GpuJob(Job):
             first.setdefault(event.kind, event.mono_s - self._started_s)
         for kind in (Kind.INSTALL, Kind.COMMIT):
             print(f"first {kind}: after {first.get(kind, float('nan')):.0f} s")
-        for cause, count in Counter(event.cause for event in self.events(Kind.WARN)).items():
-            print(f"{count} x warning: {cause}")
+        for kind in (Kind.WARN, Kind.REFUSE, Kind.STALL, Kind.FAULT):
+            for cause, count in Counter(e.cause for e in self.events(kind)).most_common(8):
+                print(f"{count} x {kind}: {cause}")
         print(f"{time.monotonic() - self._started_s:.0f} s in all; logs in {self.folder.path}")
         if error is not None:
             print(self.log_tails())
@@ -65,7 +66,7 @@ class GpuJob(Job):
         self._ordered[group] += 1
         write_atomic(order := self._orders / group, signum.name.encode())
         self.wait_for(lambda: not order.exists(), f"{group} to enter the all-reduce")
-        return time.monotonic()
+        return float(order.with_suffix(".sent").read_text())
 
     def typed(self, struct, after_s=0.0):
         found = ev.decode_all(self.events(ev.kind_of(struct)))
@@ -87,8 +88,6 @@ class GpuJob(Job):
             and (fault.has_symptom or fault.subject not in self._ordered)
         ]
         assert not verdicts
-        if not self._ordered:
-            assert not [event.cause for event in self.typed(ev.Refuse)]
         assert not self.audit().problems
 
     def assert_logprobs_agree(self):

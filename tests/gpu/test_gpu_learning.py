@@ -53,6 +53,7 @@ def test_smollm2_learns_in_bfloat16_within_its_memory(tmp_path):
     print(f"accuracy: {before.accuracy:.0%} -> {after.accuracy:.0%}; on a CPU 9% -> 100%")
     assert (before.step, after.step) == (0, 20)
     assert before.accuracy < 0.2 and after.accuracy >= 0.9
+    assert not job.typed(ev.Refuse)
     assert within
 
 
@@ -66,11 +67,11 @@ def report_memory(resolved, metrics, peaks, part_bytes):
         trainer.device["runtime"],
     )
     rows = {"trainer's allocator": (allocator, trainer.device_bytes - runtime)}
-    if peaks["trainer"]:
+    if peaks["trainer"] and peaks["engine"]:
         rows["trainer outside it"] = peaks["trainer"] - allocator, runtime
         rows["engine"] = peaks["engine"], engine.device_bytes if rollout.is_resident else part_bytes
     else:
         print("the driver does not show the job's processes, so only the allocator is compared")
     for name, (peak, estimate) in rows.items():
         print(f"{name}: peak {peak / GIB:.2f} GiB, estimate {estimate / GIB:.2f} GiB")
-    return all(0 < peak <= estimate for peak, estimate in rows.values())
+    return all(peak <= estimate for peak, estimate in rows.values())

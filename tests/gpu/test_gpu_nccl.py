@@ -50,12 +50,12 @@ def lose(job, victim, signum, survivor):
     lost_s = job.signal_in_all_reduce(victim, signum)
     whole = wait_for_both_groups(job, lost_s)
     alone = job.typed(ev.Commit, lost_s)[0]
-    refusals = [e for e in job.typed(ev.Refuse) if e.name == survivor and e.step == alone.step]
+    refusals = [refusal for refusal in job.typed(ev.Refuse, lost_s) if refusal.name == survivor]
     print(
         f"{signum.name} to {victim}: {survivor} committed after {alone.mono_s - lost_s:.1f} s, and "
-        f"both after {whole.mono_s - lost_s:.1f} s; refused: {[e.cause for e in refusals]}"
+        f"both after {whole.mono_s - lost_s:.1f} s"
     )
-    assert refusals and alone.participants == 1, job.story()
+    assert refusals and refusals[0].mono_s < alone.mono_s and alone.participants == 1, job.story()
     assert victim in [heal.subject for heal in job.typed(ev.Heal, lost_s)]
     assert (job.attempts(victim), job.attempts(survivor)) == (starts[0] + 1, starts[1])
     assert survivor not in [restart.subject for restart in job.typed(ev.Restart, lost_s)]

@@ -45,6 +45,7 @@ def obey_orders(process_group):
         if tensors[0].nbytes >= GRADIENT_BYTES and order.exists():
             signum = signal.Signals[order.read_text()]
             time.sleep(PEER_S)
+            order.with_suffix(".sent").write_text(str(time.monotonic()))
             order.unlink()
             os.kill(os.getpid(), signum)
         return allreduce(self, tensors, opts)
