@@ -15,6 +15,7 @@ from wrapped_models import CONFIGS
 from torchtitan_rl_ft.cli.commands.smoke.models import make_model
 
 SIZES = {
+    "training.seq_len": 512,
     "training.local_batch_size": 2,  # so that there are micro-batches of several lengths
     "rollout.max_prompt_tokens": 256,
     "rollout.max_response_tokens": 256,

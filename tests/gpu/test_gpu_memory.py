@@ -13,6 +13,7 @@ pytestmark = [pytest.mark.gpu, pytest.mark.timeout(TIMEOUT_S)]
 PROMPT, RESPONSE, SAMPLES = 32, 992, 96
 KEYS = {
     "model.hf_assets_path": "HuggingFaceTB/SmolLM2-135M-Instruct",
+    "training.seq_len": PROMPT + RESPONSE,
     "rl.groups_per_step": SAMPLES // 8,
     "rl.samples_per_prompt": 8,
     "rollout.max_prompt_tokens": PROMPT,
