@@ -11,6 +11,7 @@ nearest, and all of it this way.
 
 from __future__ import annotations
 
+import functools
 import hashlib
 
 import torch
@@ -21,11 +22,19 @@ from torchtitan_rl_ft.models.platform.copies import to_device
 def thresholds(name: str, like_OI: torch.Tensor) -> torch.Tensor:
     """16 uniform bits for each element of a matrix. They depend only on its name and shape, so they
     are the same at every step and on every device, unlike those of a random generator."""
-    digest = bytearray(hashlib.shake_128(name.encode()).digest(4 * sum(like_OI.shape)))
-    words = to_device(torch.frombuffer(digest, dtype=torch.int32), like_OI.device)
+    words = to_device(_words(name, *like_OI.shape), like_OI.device)
     rows_O, columns_I = words.split(list(like_OI.shape))
     # Multiply-shift hashing. The products wrap around.
-    return torch.outer(rows_O, columns_I | 1).bitwise_right_shift_(16).bitwise_and_(0xFFFF)
+    return torch.outer(rows_O, columns_I).bitwise_right_shift_(16).bitwise_and_(0xFFFF)
+
+
+@functools.lru_cache(maxsize=1024)
+def _words(name: str, rows: int, columns: int) -> torch.Tensor:
+    """A random word for each row, and then an odd one for each column. All steps share them."""
+    digest = bytearray(hashlib.shake_128(name.encode()).digest(4 * (rows + columns)))
+    words = torch.frombuffer(digest, dtype=torch.int32)
+    words[rows:] |= 1
+    return words
 
 
 def round_in_place(values: torch.Tensor, thresholds: torch.Tensor, dtype: torch.dtype) -> None:
