@@ -180,6 +180,9 @@ def test_a_plain_job_equals_the_reference_and_keeps_torchtitans_counters(run, mo
     pairs = int(row.positions_BS.sum()) + row.n_tokens
     flops = 6 * layers * row.n_tokens + 6 * 16 * 64 * len(row.tokens_A) + 12 * 64 * pairs
     assert (metrics["perf/rank_samples"], metrics["perf/rank_flops"]) == (8, flops)
+    second = json.loads(run.folder.metrics.read_text().splitlines()[1])
+    assert 0 < second["perf/write_weights_s"] < second["time/publish_s"]
+    assert 0 < second["perf/checksums_s"] < second["time/step_s"]
 
 
 def test_a_colocated_job_with_two_updates_and_a_kl_term(run):

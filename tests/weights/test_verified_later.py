@@ -137,4 +137,6 @@ async def test_in_sync_mode_engines_load_meanwhile_and_serve_afterwards(
         await trainer.until_served(number)
         installs = [(e["version"], e["proof"]) for e in pool.seen("install")]
         assert installs == [(1, "exact"), (3 if damaged else 2, "exact")]
+        for took in pool.seen("install"):
+            assert 0 < took["flush_ms"] < took["load_ms"] and took["predict_ms"] < took["prove_ms"]
         assert releases.awaits_publish is None
