@@ -9,6 +9,7 @@ Dimension key: T tensors, P programs, R rows of a tile, W words of a row, B byte
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Any
 
 import numpy as np
 import torch
@@ -39,8 +40,9 @@ def fold_all(
     device = tensors[0].device
     tasks = to_device(torch.from_numpy(table.repeat(programs_T, axis=0)), device)
     folds = torch.zeros(int(words_T.sum()), dtype=torch.int32, device=device)
+    launch: Any = _fold[(len(tasks),)]  # it converts the arguments to Triton's types
     with torch.cuda.device_of(folds):  # Triton launches on the thread's device
-        _fold[(len(tasks),)](tasks, folds, row_words, PROGRAM_ROWS, TILE_ROWS, num_warps=8)
+        launch(tasks, folds, row_words, PROGRAM_ROWS, TILE_ROWS, num_warps=8)
     ranges = zip((4 * starts_T).tolist(), (4 * starts_T + sizes_T).tolist(), strict=True)
     return folds.view(torch.uint8), list(ranges)
 
