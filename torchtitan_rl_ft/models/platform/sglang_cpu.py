@@ -256,6 +256,7 @@ def _prefill_shared_prefixes_once() -> None:
     from sglang.srt.managers.scheduler_components import prefill_admission as admission
 
     add = admission.PrefillAdder.add_one_req
+    skipped = admission.PrefillOutcome(admitted=False, scan_verdict=admission.AddReqResult.CONTINUE)
 
     def add_unless_shared(self: Any, req: Any, *args: Any, **kwargs: Any) -> Any:
         tokens, end = req.full_untruncated_fill_ids, req.prefix_len + SHARED_PREFIX_TOKENS
@@ -263,7 +264,7 @@ def _prefill_shared_prefixes_once() -> None:
         if reusable and self.tree_cache.supports_prefix_sharing():
             prefix = tokens[:end]
             if any(other.full_untruncated_fill_ids[:end] == prefix for other in self.can_run_list):
-                return admission.AddReqResult.CONTINUE
+                return skipped
         return add(self, req, *args, **kwargs)
 
     patch(admission.PrefillAdder, "add_one_req", add_unless_shared)
