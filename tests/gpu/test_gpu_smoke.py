@@ -1,4 +1,4 @@
-"""`torchtitan doctor --smoke` on one GPU, where trainer and engine take turns at its memory."""
+"""`torchtitan doctor --smoke` on one GPU."""
 
 import pytest
 from gpu_job import TIMEOUT_S, GpuJob
@@ -10,11 +10,15 @@ from torchtitan_rl_ft.cli.commands.smoke import KINDS
 
 pytestmark = [pytest.mark.gpu, pytest.mark.timeout(TIMEOUT_S)]
 
+RESIDENT = ("sliding", "lora")
+"""Their trainer and engine both stay on the GPU. The others take turns at its memory."""
+
 
 @pytest.mark.parametrize("kind", KINDS, indirect=True)
 def test_every_check_passes_and_no_guard_acts(tmp_path, kind):
     with GpuJob(tmp_path) as job:
-        options = f"--smoke-model={kind}", f"--job.dump_folder={tmp_path}"
+        options = [f"--smoke-model={kind}", f"--job.dump_folder={tmp_path}"]
+        options += ["--rollout.offload=false"] if kind in RESIDENT else []
         job.spawn("doctor", *COMMAND, "doctor", "--smoke", *options)
         job.wait_for(lambda: any(tmp_path.glob("smoke-*")), "the smoke test's folder")
         job.folder = RunFolder(next(tmp_path.glob("smoke-*")) / "run")

@@ -61,6 +61,7 @@ class SmokeLayout:
             "rollout.retain_ttl": 0,
         }
         if self.on_gpus:
+            keys["job.layout"] = "auto"  # so that it compiles what the user's job would
             keys["training.mixed_precision_param"] = "bfloat16"
             keys["fault_tolerance.process_group"] = "nccl"
             keys["fault_tolerance.process_group_timeout_ms"] = 60_000  # NCCL connects slowly
@@ -73,6 +74,8 @@ class SmokeLayout:
                 "--max-running-requests=32",
                 *(["--max-mamba-cache-size=160"] if kind == "recurrent" else []),
             ]
+        if self.colocated:
+            keys["rollout.offload"] = True  # as a large model needs
         if kind == "moe":
             keys["parallelism.expert_parallel_degree"] = self.ranks_per_group
         if kind == "lora":
