@@ -19,12 +19,13 @@ def confine(cuda):
     """Limit torch's allocator to the part, and show SGLang the part's free memory. Neither counts
     other processes, whose memory comes and goes with other tests."""
     size = int(os.environ["CARD_PART_BYTES"])
-    room = size - CONTEXT_BYTES
+    room, set_fraction = size - CONTEXT_BYTES, cuda.set_per_process_memory_fraction
 
-    def limit():
-        cuda.set_per_process_memory_fraction(room / cuda.get_device_properties(0).total_memory, 0)
+    def limit(fraction, device=None):
+        set_fraction(fraction * size / cuda.get_device_properties(0).total_memory, 0)
 
-    cuda._lazy_call(limit)
+    cuda._lazy_call(lambda: limit(room / size))
+    cuda.set_per_process_memory_fraction = limit
     cuda.mem_get_info = lambda device=None: (room - cuda.memory_reserved(0), size)
 
 
