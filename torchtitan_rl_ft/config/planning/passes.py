@@ -106,12 +106,13 @@ class Passes:
         logits = 4 * self._logits
         loss = int(copies * logits) + (self._tensor > 1) * logits // self._tensor
         gathered = self._gathered(self._records * self._head)
-        gaps = max(logits, size * self._head * self._has_fsdp())
+        freed = 0 if self._fused_loss else logits  # Inductor reuses its buffers
+        gaps = max(freed, size * self._head * self._has_fsdp())
         if not model.adapter:  # the chunks' gradients add up in float32, and FSDP copies the sum
             gradient = (size * self._records if self._reduces_head_last else 4) * self._head
             loss = gradient + max(loss, logits + gradient)
             gaps = int(
-                (TIED_GAPS if model.tied_embeddings else UNTIED_GAPS) * max(logits, 4 * self._head)
+                (TIED_GAPS if model.tied_embeddings else UNTIED_GAPS) * max(freed, 4 * self._head)
             )
         if job.get("parallelism.spmd_backend") != "spmd_types":
             gathered += 4 * self._head  # models/float32_head.py casts a DTensor
