@@ -18,7 +18,7 @@ from typing import TypeVar
 
 from benchmarks import ROOT
 from benchmarks.sections import fault_table
-from benchmarks.sections.contents import IN_README, QUESTIONS, Question, Section
+from benchmarks.sections.contents import GPU, IN_README, QUESTIONS, Question, Section
 from benchmarks.sections.result import Result
 from benchmarks.sections.text import count, markdown_table, span
 
@@ -32,9 +32,10 @@ README_BLOCK = re.compile(r"(?<=<!-- benchmarks\.pages -->\n)(?>.*?(?=<!-- end -
 HEAD = """\
 # Benchmarks
 
-All figures come from two CPU cores: **nothing here ran on a GPU or on several machines.** Times and
-ratios depend on the processor, and a step can take over twice as long on another one with the same
-name. So do not compare the times of different results."""
+The first chapter says what ran on a GPU. **All other figures come from two CPU cores, and nothing
+here ran on several machines.** Their times and ratios depend on the processor, and a step can take
+over twice as long on another one with the same name. So do not compare the times of different
+results."""
 
 READING = """\
 Jobs use real TorchTitan, torchft and SGLang, and train a tiny model unless their section names
@@ -68,9 +69,9 @@ because another page gives their figure."""
 def page(folder: Path = RESULTS) -> str:
     """Return BENCHMARKS.md. Raises ValueError if a result file is missing or damaged."""
     answers = [(f"[{q.title}](#{_anchor(q)})", _answer(folder, q)) for q in QUESTIONS]
-    machines = _machines(folder, [question.result for question in QUESTIONS])
+    machines = _machines(folder, [question.result for question in QUESTIONS if question is not GPU])
     blocks = [HEAD, markdown_table(("question", "short answer"), answers)]
-    blocks += [_wrap(f"These four answers were measured on {machines}."), READING]
+    blocks += [_wrap(f"The last four answers were measured on {machines}."), READING]
     for question in QUESTIONS:
         blocks.append(f"## {question.title}")
         for section in question.sections:
@@ -86,8 +87,8 @@ def readme(folder: Path = RESULTS) -> str:
         _wrap(f"* [{title}]({PAGE.name}#{_anchor(question)}). {_answer(folder, question)}", "  ")
         for title, question in IN_README.items()
     ]
-    machines = _machines(folder, [question.result for question in IN_README.values()])
-    items += ["", _wrap(f"These ran on {machines}.")]
+    machines = _machines(folder, [q.result for q in IN_README.values() if q is not GPU])
+    items += ["", _wrap(f"The last three ran on {machines}.")]
     blocks = iter((f"{costs}\n\n{_wrap(note)}", "\n".join(items)))
     return README_BLOCK.sub(lambda _: next(blocks) + "\n", README.read_text())
 

@@ -16,7 +16,10 @@ from benchmarks import ROOT
 
 DIRTY = "-dirty"
 
-NEUTRAL_OPTIONS = ("--out", "--folder", "--keep", "--trl-folder", "--resume", "--verify")
+NEUTRAL_OPTIONS = (
+    *("--out", "--folder", "--keep", "--trl-folder", "--models"),
+    *("--resume", "--verify"),
+)
 """These options do not change what is measured, so the recorded command leaves them out."""
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import NamedTuple
 
-from benchmarks.sections import commands, fault_table, faults, fit, learning, speed
+from benchmarks.sections import commands, fault_table, faults, fit, gpu, learning, speed
 from benchmarks.sections.result import Result
 
 
@@ -26,6 +26,15 @@ class Question(NamedTuple):
     sections: tuple[Section, ...]
 
 
+GPU = Question(
+    "How fast is a step on a GPU?",
+    gpu.headline,
+    "gpu_step",
+    (
+        Section("Speed against a plain loop", gpu.against_plain_loop, ("gpu_step",)),
+        Section("The phases of a step", gpu.phases, ("gpu_step",)),
+    ),
+)
 FAULTS = Question(
     "What does a fault cost?",
     faults.headline,
@@ -84,10 +93,11 @@ LEARNING = Question(
     ),
 )
 
-QUESTIONS = FAULTS, SPEED, FIT, LEARNING
+QUESTIONS = GPU, FAULTS, SPEED, FIT, LEARNING
 IN_README = {
+    "Speed on a GPU": GPU,
     "Results under faults": LEARNING,
     "Throughput under faults": FAULTS,
-    "Speed": SPEED,
+    "Speed on a CPU": SPEED,
 }
 """The README lists the answers to these questions, under these titles."""

@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections.abc import Collection
 from statistics import fmean
 
+from benchmarks.common import step_parts
 from benchmarks.common.learning.record import Run, stored_runs
 from benchmarks.episodes.tables import tables
 from benchmarks.sections.result import Result
 from benchmarks.sections.text import count, markdown_table, mean_of, span, with_error
-from benchmarks.versus_trl import figures, step_parts
+from benchmarks.versus_trl import figures
 
 LOADS = {"long": "on long answers", "short": "on short answers", "lora": "with LoRA"}
 """The loads of versus_trl that the page shows."""

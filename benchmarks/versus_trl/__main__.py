@@ -63,6 +63,7 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks import ROOT, report
+from benchmarks.common import step_parts
 from benchmarks.common.learning import example_job, series
 from benchmarks.common.learning.record import Run
 from benchmarks.common.live.trace import TraceFault
@@ -71,7 +72,6 @@ from benchmarks.versus_trl import (
     import_floor,
     install,
     loads,
-    step_parts,
     stock_kernels,
     tables,
     trl_side,

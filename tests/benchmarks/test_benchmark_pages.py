@@ -49,9 +49,9 @@ def test_the_pages_are_up_to_date():
     assert pages.README.read_text() == pages.readme(), "python -m benchmarks.pages"
 
 
-def test_the_readme_has_every_fault_and_three_figures():
+def test_the_readme_has_every_fault_and_four_figures():
     faults, headlines = pages.README_BLOCK.findall(pages.readme())
-    assert faults.count(" s |\n") == 8 and headlines.count("* [") == 3
+    assert faults.count(" s |\n") == 8 and headlines.count("* [") == 4
 
 
 def test_the_pages_have_no_aims():

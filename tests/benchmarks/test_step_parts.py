@@ -2,7 +2,7 @@
 
 from types import SimpleNamespace
 
-from benchmarks.versus_trl import step_parts
+from benchmarks.common import step_parts
 
 STEP = [
     (4, "install", "", 2000),
@@ -19,7 +19,9 @@ STEP = [
 
 def test_the_proof_has_its_own_row():
     events = [
-        SimpleNamespace(mono_s=20 * n + at_s, kind=kind, phase=phase, data={"prove_ms": ms})
+        SimpleNamespace(
+            mono_s=20 * n + at_s, kind=kind, phase=phase, data={"prove_ms": ms, "load_ms": 0}
+        )
         for n in range(4)
         for at_s, kind, phase, ms in STEP
     ]
@@ -43,7 +45,11 @@ def test_a_colocated_step_has_its_own_parts():
     ]
     events = [
         SimpleNamespace(
-            mono_s=20 * n + s, name=name, kind=kind, phase=phase, data={"prove_ms": 2000}
+            mono_s=20 * n + s,
+            name=name,
+            kind=kind,
+            phase=phase,
+            data={"prove_ms": 2000, "load_ms": 0},
         )
         for n in range(3)
         for s, name, kind, phase in step

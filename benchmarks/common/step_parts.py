@@ -36,16 +36,22 @@ COLOCATED_ENDS = {
 
 
 def seconds(events: list[Event], ends: Mapping[str, str] = ENDS) -> Parts:
-    """Of each step after the second. A part ends when the last process has finished it, so a wait
-    for a slower group counts as computing. The weight server begins its side of the proof while the
-    engines load, which counts as loading."""
+    """Time the parts of each step. Steps lie between the marks of the last of `ends`, beginning at
+    the second such mark.
+
+    A part ends when the last process has finished it, so a wait for a slower group counts as
+    computing. The weight server begins its side of the proof while the engines load, which counts
+    as loading.
+    """
     marks = [(e.mono_s, f"phase {e.phase}" if e.kind == Kind.PHASE else e.kind) for e in events]
     installs = (e for e in events if e.kind == Kind.INSTALL)
-    marks += [(e.mono_s - e.data["prove_ms"] / 1000, "loaded") for e in installs]
+    for e in installs:
+        loaded_s = e.mono_s - e.data["prove_ms"] / 1000
+        marks += [(loaded_s - e.data["load_ms"] / 1000, "loading"), (loaded_s, "loaded")]
     marks += [(e.mono_s, f"{e.name} {e.phase}") for e in events if e.kind == Kind.MEMORY]
     marks.sort()
-    found = defaultdict(list)
-    for start_s, end_s in pairwise([at_s for at_s, mark in marks if mark == Kind.COMMIT][1:]):
+    found, boundary = defaultdict(list), list(ends.values())[-1]
+    for start_s, end_s in pairwise([at_s for at_s, mark in marks if mark == boundary][1:]):
         last_s = {mark: at_s for at_s, mark in marks if start_s < at_s <= end_s}
         if last_s.keys() >= set(ends.values()):
             edges_s = [start_s, *(last_s[end] for end in ends.values())]

@@ -1,0 +1,1 @@
+"""A sync step on one GPU, against a plain loop."""
