@@ -234,8 +234,9 @@ def _batch_of(marker: Mapping[str, Any]) -> BatchRef | None:
         return None
 
 
-def finder(folder: Path) -> Callable[[], list[CheckpointFolder]]:
-    """A function that lists the checkpoints in `folder`, complete or not."""
+def finder(folder: Path, *, all_regular: bool = False) -> Callable[[], list[CheckpointFolder]]:
+    """A function that lists the checkpoints in `folder`, complete or not. With `all_regular`, it
+    lists saves by time like the others, so that they count towards the number that is kept."""
 
     def find() -> list[CheckpointFolder]:
         found = []
@@ -247,7 +248,7 @@ def finder(folder: Path) -> Callable[[], list[CheckpointFolder]]:
             try:
                 data = json.loads(patiently(path, (path / MARKER).read_bytes))
                 step, history_id, batch = int(data["step"]), str(data["token"]), _batch_of(data)
-                by_time = data.get("by_time") is True
+                by_time = data.get("by_time") is True and not all_regular
                 found.append(CheckpointFolder(step, history_id, str(path), batch, by_time))
             except (OSError, ValueError, KeyError, TypeError):
                 found.append(CheckpointFolder(int(number), None, str(path)))

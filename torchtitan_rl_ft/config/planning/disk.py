@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import contextlib
+import json
+from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
+from torchtitan_rl_ft.base.stored_run import StoredRun
 from torchtitan_rl_ft.config.derived.lora import initial_copy
 from torchtitan_rl_ft.config.derived.published import ITEM_BYTES, exported_dtype
+from torchtitan_rl_ft.config.derived.retention import limited_by_disk
 from torchtitan_rl_ft.config.derived.start_state import CHECKPOINT_MARKER
 from torchtitan_rl_ft.config.derived.windows import groups_per_batch
 from torchtitan_rl_ft.config.loading.automatic import on_gpus
@@ -16,6 +20,7 @@ from torchtitan_rl_ft.config.planning.shared_memory import VERSIONS_HELD, publis
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.models.size import ModelSize
 
+CHECKPOINTS = "checkpoints"
 BATCH_BYTES_PER_TOKEN = 17
 TEXT_BYTES_PER_TOKEN, BYTES_PER_RESPONSE = 4, 300
 THUMBNAIL_BYTES_PER_STEP = 640 << 10
@@ -34,6 +39,7 @@ class DiskUse:
 
 
 def disk_uses(job: Resolved, model: ModelSize) -> Iterator[DiskUse]:
+    """Yield what the job stores. Its checkpoints come first, if it saves any."""
     run, export = job.run_folder, job.sections.export
     plan = JobPlan.of(job.sections)
     saves = job.get("checkpoint.enable") and not job.get("checkpoint.load_only")
@@ -64,21 +70,21 @@ def _checkpoints(job: Resolved, model: ModelSize) -> DiskUse:
     folder = job.run_folder.path / job.get("checkpoint.folder")
     steps, interval = job.get("training.steps"), job.get("checkpoint.interval")
     keep, recovery = job.get("checkpoint.keep_latest_k"), job.sections.recovery
-    names = (path.parent.name.split("-")[1] for path in folder.glob(f"step-*/{CHECKPOINT_MARKER}"))
-    saved = {int(name) for name in names if name.isdecimal()}
+    saved = _saved(folder)
     if (start := max(saved, default=0)) >= steps:
-        return DiskUse("checkpoints", folder, 0)
-    before_last = len(saved) + (steps - 1) // interval - start // interval
+        return DiskUse(CHECKPOINTS, folder, 0)
+    before_last = sum(not by_time for by_time in saved.values())
+    before_last += (steps - 1) // interval - start // interval
     whole_last = not (recovery.disable_last_saving or job.get("checkpoint.last_save_model_only"))
     # A job that keeps all its checkpoints may be stopped, or pruned by hand.
     fewest = min(before_last + whole_last, (keep or 1) + 1)
-    lasting = 0
-    if every := recovery.keep_every_nth_checkpoint:
-        lasting = max(0, ((steps - 1) // interval - keep) // every)
-    kept = min(before_last, keep + lasting) if keep else before_last
-    if recovery.checkpoint_interval_in_mins:  # any step may be saved
+    regular, timed = keep, 0
+    if recovery.checkpoint_interval_in_mins or any(saved.values()):
+        regular, timed = (0, keep) if limited_by_disk(job) else (keep, SAVES_BY_TIME)
+    kept = min(before_last, regular + _lasting(job, saved, regular)) if keep else before_last
+    if timed:  # any step may be saved
         before_last = len(saved) + steps - 1 - start
-        kept = min(before_last, kept + SAVES_BY_TIME)
+        kept = min(before_last, kept + timed)
     count = kept + 1
     if job.get("checkpoint.mirror"):  # a slow upload keeps one that would have been removed
         count = min(count, before_last) + 1
@@ -87,7 +93,33 @@ def _checkpoints(job: Resolved, model: ModelSize) -> DiskUse:
     most = count * usual
     if job.get("checkpoint.last_save_in_hf"):
         most += model.published * ITEM_BYTES[job.get("checkpoint.export_dtype")]
-    return DiskUse("checkpoints", folder, most, fewest * smallest)
+    return DiskUse(CHECKPOINTS, folder, most, fewest * smallest)
+
+
+def _saved(folder: Path) -> dict[int, bool]:
+    """Return whether each step that has a checkpoint was saved only by time."""
+    found = {}
+    for marker in folder.glob(f"step-*/{CHECKPOINT_MARKER}"):
+        if (step := marker.parent.name.split("-")[1]).isdecimal():
+            found[int(step)] = False
+            with contextlib.suppress(OSError, ValueError, AttributeError):  # the ledger reports it
+                found[int(step)] = json.loads(marker.read_bytes()).get("by_time") is True
+    return found
+
+
+def _lasting(job: Resolved, saved: Collection[int], newest: int) -> int:
+    """Count the checkpoints that stay for rollbacks, besides the `newest` regular ones. Those of
+    earlier jobs stay too, whatever this job's keys say."""
+    freed = StoredRun(job.run_folder.journal).freed_through() if saved else 0
+    earlier = [step for step in saved if step < freed]
+    interval, every = (
+        job.get("checkpoint.interval"),
+        job.sections.recovery.keep_every_nth_checkpoint,
+    )
+    if not every:
+        return len(earlier)
+    last = (job.get("training.steps") - 1) // interval - newest
+    return len(earlier) + max(0, last // every - max(earlier, default=0) // (every * interval))
 
 
 def checkpoint_bytes(job: Resolved, model: ModelSize) -> tuple[int, int]:

@@ -144,7 +144,8 @@ TITAN_HELP: dict[str, dict[str, str]] = {
         ),
         "keep_latest_k": (
             "How many of the newest checkpoints to keep, not counting those of "
-            "recovery.checkpoint_interval_in_mins. 0: all. 1 is refused."
+            "recovery.checkpoint_interval_in_mins. 0: all. 1 is refused. If you do not set it and "
+            "the disk is too small, those count too, and the number falls as far as 2."
         ),
         "exclude_from_loading": (
             "Parts of a checkpoint that a resume skips: optimizer, lr_scheduler, train_state or "

@@ -9,7 +9,7 @@ import re
 import subprocess
 import sys
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from shutil import disk_usage, which
 from typing import NamedTuple
@@ -23,8 +23,9 @@ from torchtitan_rl_ft.base.host.gpus import (
     mask_variable,
     visible_gpus,
 )
+from torchtitan_rl_ft.config.derived.retention import keeping_fewer, limited_by_disk
 from torchtitan_rl_ft.config.planning.concurrency import peak_groups, peak_load
-from torchtitan_rl_ft.config.planning.disk import DiskUse, disk_uses
+from torchtitan_rl_ft.config.planning.disk import CHECKPOINTS, DiskUse, disk_uses
 from torchtitan_rl_ft.config.planning.job_plan import JobPlan
 from torchtitan_rl_ft.config.planning.text import amount, itemized
 from torchtitan_rl_ft.config.resolve import Resolved
@@ -164,35 +165,72 @@ def _ask_driver(fields: str) -> tuple[str, str | None]:
     return "", ": ".join([process.describe(done.returncode), *said])
 
 
+class _Volume(NamedTuple):
+    """A file system with the job's `uses` of it. `held` is what these already take."""
+
+    uses: list[DiskUse]
+    free: int
+    held: int
+
+    @property
+    def most(self) -> int:
+        return sum(use.most for use in self.uses)
+
+    @property
+    def room(self) -> int:
+        return self.free + self.held
+
+
+def within_disk(job: Resolved, model: ModelSize | None) -> Resolved:
+    """Return the job with as many checkpoints as its disk holds, or else with the fewest.
+
+    The run's own files count as room, so they cost a resumed job no checkpoint.
+    """
+    disk = next((v for v in _volumes(job, model) if v.uses[0].name == CHECKPOINTS), None)
+    if disk is None or model is None:
+        return job
+    chosen, names = job, {use.name for use in disk.uses}
+    for fewer in keeping_fewer(job):
+        uses = [use for use in disk_uses(fewer, model) if use.name in names]
+        if disk.most > disk.room and uses[0].most < disk.uses[0].most:
+            chosen, disk = fewer, disk._replace(uses=uses)
+    return chosen
+
+
 def capacity_report(job: Resolved, model: ModelSize | None) -> CheckReport:
     """Whether the job has enough disk space and open files."""
     report = CheckReport([], [warning] if (warning := open_files_warning(job)) else [])
-    volumes: dict[int, list[DiskUse]] = defaultdict(list)
-    for use in disk_uses(job, model) if model else ():
-        volumes[_existing(use.folder).stat().st_dev].append(use)
-    for uses in volumes.values():
-        folder = _existing(uses[0].folder)
-        total, _, free = disk_usage(folder)
-        if not total:  # some network file systems report no size
-            continue
-        held = sum(map(_stored_bytes, {use.folder for use in uses}))
+    for disk in _volumes(job, model):
+        uses, folder = disk.uses, _existing(disk.uses[0].folder)
         if not (run := job.run_folder.path).exists() and uses[0].folder.is_relative_to(run):
             folder = run  # as `run` names it, having made it
-        room = f"{folder} has {amount(free)} free"
-        room += f", besides the {amount(held)} that these already take" * bool(held)
+        room = f"{folder} has {amount(disk.free)} free"
+        room += f", besides the {amount(disk.held)} that these already take" * bool(disk.held)
         remedy = "free some space, move job.dump_folder, or lower checkpoint.keep_latest_k"
+        if limited_by_disk(job):
+            remedy = "free some space, or move job.dump_folder"
         if job.sections.recovery.keep_every_nth_checkpoint:
             remedy += ", or raise recovery.keep_every_nth_checkpoint"
-        if sum(use.least for use in uses) > free + held:
+        if sum(use.least for use in uses) > disk.room:
             needs = itemized({use.name: use.least for use in uses})
             report.problems.append(f"the disk must hold at least {needs}, but {room}: {remedy}")
-        elif sum(use.most for use in uses) > free + held:
+        elif disk.most > disk.room:
             needs = itemized({use.name: use.most for use in uses})
             report.warnings.append(
                 f"the disk may have to hold {needs}, but {room}: {remedy}; a shorter "
                 "checkpoint.interval keeps fewer batches"
             )
     return report
+
+
+def _volumes(job: Resolved, model: ModelSize | None) -> Iterator[_Volume]:
+    by_device: dict[int, list[DiskUse]] = defaultdict(list)
+    for use in disk_uses(job, model) if model else ():
+        by_device[_existing(use.folder).stat().st_dev].append(use)
+    for uses in by_device.values():
+        total, _, free = disk_usage(_existing(uses[0].folder))
+        if total:  # some network file systems report no size
+            yield _Volume(uses, free, sum(map(_stored_bytes, {use.folder for use in uses})))
 
 
 def _existing(path: Path) -> Path:

@@ -32,6 +32,7 @@ from torchtitan_rl_ft.config.derived.debug_mode import DebugMode, debug_mode, jo
 from torchtitan_rl_ft.config.derived.evaluation import EvalRequest, batches_of
 from torchtitan_rl_ft.config.derived.model_folder import model_folder
 from torchtitan_rl_ft.config.derived.profile_steps import parse_steps
+from torchtitan_rl_ft.config.derived.retention import limited_by_disk
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.planning import concurrency
 from torchtitan_rl_ft.config.planning.job_plan import JobPlan
@@ -282,7 +283,10 @@ def _ledger(
         events=events,
         metrics_path=folder.metrics,
         why_incomplete=checker(folder.path),
-        find_checkpoints=finder(folder.path / str(resolved.get("checkpoint.folder"))),
+        find_checkpoints=finder(
+            folder.path / str(resolved.get("checkpoint.folder")),
+            all_regular=limited_by_disk(resolved),
+        ),
         keep_checkpoints=int(resolved.get("checkpoint.keep_latest_k")),
         lasting_interval=sections.recovery.keep_every_nth_checkpoint
         * resolved.get("checkpoint.interval"),

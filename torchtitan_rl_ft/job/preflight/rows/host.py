@@ -8,6 +8,7 @@ from pathlib import Path
 
 from torchtitan_rl_ft.base.exit_codes import Transient
 from torchtitan_rl_ft.base.host.gpus import visible_gpus
+from torchtitan_rl_ft.config.derived import retention
 from torchtitan_rl_ft.config.derived.frozen_models import frozen_preview
 from torchtitan_rl_ft.config.derived.groups import engine_groups
 from torchtitan_rl_ft.config.derived.start_state import holds_run
@@ -92,7 +93,14 @@ def transport(start: Start) -> Iterator[Finding]:
 
 
 def capacity(start: Start) -> Iterator[Finding]:
-    return host_check.capacity_report(start.job, start.size).findings()
+    """Choose how many checkpoints the job keeps, and check that it then fits its disk."""
+    job = start.job = host_check.within_disk(start.job, start.size)
+    if retention.limited_by_disk(job):
+        yield fact(
+            f"to fit its disk, the job keeps only its {job.get(retention.KEEP)} newest "
+            f"checkpoints, including those saved by time; set {retention.KEEP} to keep more"
+        )
+    yield from host_check.capacity_report(job, start.size).findings()
 
 
 def serving(start: Start) -> Iterator[Finding]:
