@@ -2,6 +2,7 @@
 //
 // As over NVLink, nothing tells a rank that its peer has died. A collective then stays in flight
 // until its communicator is aborted, and leaves garbage.
+#include <array>
 #include <bit>
 #include <cstdint>
 #include <fstream>
@@ -28,6 +29,7 @@ struct Communicator {
   std::map<std::string, int> messages;  // so far, by sender and receiver
   double factor;                        // of the next PREMULTIPLIED_SUM
   std::atomic<bool> aborted;
+  int splits;
 };
 
 API int ncclCommInitRankConfig(Communicator **group, int ranks, UniqueId id, int rank) {
@@ -214,4 +216,28 @@ API int ncclRecv(Address to, size_t count, Type type, int peer, Communicator *gr
 }
 
 API int ncclReduce() { fail("add ncclReduce to collectives.cpp"); }
-API int ncclCommSplit() { fail("add ncclCommSplit to collectives.cpp"); }
+
+// The ranks of one color form a communicator, in the order of their keys.
+API int ncclCommSplit(Communicator *parent, int color, int key, Communicator **group) {
+  using Wish = std::array<int, 3>;
+  Wish own{color, key, parent->rank};
+  std::vector<Wish> all(parent->ranks);
+  Exchange exchange{parent, sizeof own};
+  for (int peer = 0; peer < parent->ranks; peer++) {
+    exchange.outgoing.push_back({exchange.next_file(parent->rank, peer, "sent"), Address(&own)});
+    auto file = exchange.next_file(peer, parent->rank, "received");
+    exchange.incoming.push_back({file, Address(&all[peer])});
+  }
+  auto name = parent->name + "." + std::to_string(parent->splits++) + "." + std::to_string(color);
+  *group = nullptr;
+  if (!exchange.run({})) return 1;
+  if (color < 0) return 0;
+  int ranks = 0, rank = 0;
+  for (Wish &other : all)
+    if (other[0] == color) ranks++, rank += other < own;
+  Communicator *made;
+  int error = ncclCommInitRankConfig(&made, ranks, {}, rank);
+  made->name = name;
+  *group = made;
+  return error;
+}
