@@ -14,6 +14,8 @@ import hypothesis
 import pytest
 from machine_lock import MachineLock
 
+from torchtitan_rl_ft.models.platform.triton_exit import hide_leak_report
+
 ROOT = Path(__file__).parents[1]
 TIMEOUT = pytest.StashKey()
 
@@ -77,6 +79,7 @@ def pytest_collection():
     finally:
         gc.collect()
         gc.freeze()
+        hide_leak_report()
         gc.enable()
 
 

@@ -29,6 +29,7 @@ from torchtitan_rl_ft.cli.commands.arguments import ROLES, parse
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.loading.toml_file import shipped
 from torchtitan_rl_ft.config.planning.role_types import ROLE_TYPES
+from torchtitan_rl_ft.models.platform.triton_exit import hide_leak_report
 
 if TYPE_CHECKING:
     from torchtitan_rl_ft.base.host.forking.early import EarlyStart
@@ -52,6 +53,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         args.own_process, args.from_script = argv is None, False
         if args.own_process and args.command != "run":
             atexit.register(gc.freeze)  # or the exit would collect every imported module
+            hide_leak_report()
         if overrides and (hint := _WITHOUT_KEYS.get(args.command)):
             raise ConfigError(f"`{args.command}` takes no --section.key arguments: {hint}")
         return _command(args, overrides)

@@ -36,12 +36,13 @@ def import_libraries(*more: str) -> None:
     os.environ.setdefault("THP_MEM_ALLOC_ENABLE", "1")
     # Imports create no garbage, yet the collector would take a quarter of their time.
     gc.disable()
-    from torchtitan_rl_ft.models.platform import torchtitan_cpu
+    from torchtitan_rl_ft.models.platform import torchtitan_cpu, triton_exit
 
     torchtitan_cpu.install()
     for name in ("torchtitan.train", "torchtitan_rl_ft.trainer.rl_trainer", *more):
         importlib.import_module(name)
     gc.freeze()
+    triton_exit.hide_leak_report()
     gc.enable()
 
 

@@ -34,6 +34,7 @@ if __package__:
     from torchtitan_rl_ft.models.platform.sglang_gemma4 import correct_gemma4
     from torchtitan_rl_ft.models.platform.sglang_images import add_images
     from torchtitan_rl_ft.models.platform.sglang_served_model import import_only_served_model
+    from torchtitan_rl_ft.models.platform.triton_exit import hide_leak_report
 else:  # run by path, by an interpreter that may lack this package
     import sglang_buffers  # type: ignore[import-not-found]
     import sglang_checksums  # type: ignore[import-not-found]
@@ -46,6 +47,7 @@ else:  # run by path, by an interpreter that may lack this package
     from sglang_gemma4 import correct_gemma4  # type: ignore[import-not-found]
     from sglang_images import add_images  # type: ignore[import-not-found]
     from sglang_served_model import import_only_served_model  # type: ignore[import-not-found]
+    from triton_exit import hide_leak_report  # type: ignore[import-not-found]
 
 ADMIN_KEY_ENV = "TORCHTITAN_RL_FT_ENGINE_ADMIN_KEY"
 API_KEY_ENV = "TORCHTITAN_RL_FT_ENGINE_API_KEY"
@@ -98,6 +100,7 @@ def begin_fast_imports() -> None:
 def end_fast_imports() -> None:
     """Turn the collector on again, and freeze the imported modules, so that it skips them."""
     gc.freeze()
+    hide_leak_report()
     gc.enable()
 
 
