@@ -18,7 +18,7 @@ from torchtitan_rl_ft.config.planning.model_sizes import policy_size
 
 pytestmark = [pytest.mark.extended, pytest.mark.cold, pytest.mark.timeout(700)]
 
-LORA = "configs/qwen3_4b_lora_1gpu.toml"
+LORA = "configs/qwen3_4b_lora_1gpu.toml --job.layout=manual"  # a trainer need not fit
 RESIDENT = "--rollout.placement=colocated --rollout.offload=false --rollout.engines=1"
 SEPARATE = "--rollout.placement=separate --rl.groups_per_step=64"
 
@@ -86,7 +86,7 @@ def test_other_kinds_of_engine_match_their_estimates(case):
 
 def test_a_resident_engine_needs_no_more_than_its_estimate(tmp_path):
     """Only that much is free, as if it restarted beside a trainer that has taken all the rest."""
-    text = f"qwen3-0.6b:4 1 {{}} {LORA} --lora.rank=0 --job.layout=manual {RESIDENT}"
+    text = f"qwen3-0.6b:4 1 {{}} {LORA} --lora.rank=0 {RESIDENT}"
     job = Case(text.format(139)).job(tmp_path)
     needs = engine(job, engine_groups(job.sections.rollout)[0], policy_size(job), on_gpu=True)
     found = traced(text.format(math.ceil(needs.device_bytes / GIB * 100) / 100))
