@@ -61,5 +61,10 @@ def test_packages_are_looked_up_in_the_interpreter_of_the_engines(tmp_path: Path
     assert problems(tmp_path, GOOD, *argv, missing=("torch_memory_saver",)) == []
 
 
+def test_resident_engines_need_no_memory_saver(tmp_path: Path) -> None:
+    argv = (*COLOCATED, "--rollout.offload=false")
+    assert problems(tmp_path, GOOD, *argv, missing=("torch_memory_saver",)) == []
+
+
 def test_our_extras_bring_the_memory_saver(tmp_path: Path) -> None:
     assert check(job(tmp_path, GOOD, *COLOCATED)).problems == []

@@ -43,8 +43,11 @@ async def stalled_pool(run, model, seconds, **keys):
         yield pool, asked
 
 
-async def test_nobody_waits_for_an_engine_that_is_set_aside(tmp_path, model):
-    async with stalled_pool(tmp_path, model, 600) as (pool, asked), asyncio.timeout(60):
+@pytest.mark.parametrize(
+    "keys", [{}, {"placement": "colocated", "offload": False}], ids=["separate", "resident"]
+)
+async def test_nobody_waits_for_an_engine_that_is_set_aside(tmp_path, model, keys):
+    async with stalled_pool(tmp_path, model, 600, **keys) as (pool, asked), asyncio.timeout(60):
         assert await pool.service.check(600.0) == {"checked": 2, "retired": []}
         assert pool.seen("note", phase="set_aside", subject="engine-0")
         [sample] = await asked
