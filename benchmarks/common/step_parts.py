@@ -49,6 +49,7 @@ def seconds(events: list[Event], ends: Mapping[str, str] = ENDS) -> Parts:
         loaded_s = e.mono_s - e.data["prove_ms"] / 1000
         marks += [(loaded_s - e.data["load_ms"] / 1000, "loading"), (loaded_s, "loaded")]
     marks += [(e.mono_s, f"{e.name} {e.phase}") for e in events if e.kind == Kind.MEMORY]
+    marks += [(e.mono_s, f"{e.name} publish") for e in events if e.kind == Kind.PUBLISH]
     marks.sort()
     found, boundary = defaultdict(list), list(ends.values())[-1]
     for start_s, end_s in pairwise([at_s for at_s, mark in marks if mark == boundary][1:]):

@@ -30,7 +30,7 @@ ENDS = {
     "hand-over to the trainer": "phase forward_backward",
     PASSES: "phase reduce",
     UPDATE: Kind.COMMIT,
-    "publish": Kind.PUBLISH,
+    "publish": "serving publish",
     "snapshot and hand-over to the engine": "loading",
     "load and proof": Kind.INSTALL,
 }

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import gc
 import os
+import time
 from collections.abc import Sequence
 from statistics import fmean, stdev
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -20,6 +22,8 @@ if TYPE_CHECKING:
 MEMORY_FRACTION = 0.6
 """SGLang's default leaves no room for the trainer's state. On a GPU of 141 GB, the cache still
 holds every load's whole batch."""
+
+SLEEP_RETRIES = 500
 
 
 class Sample(NamedTuple):
@@ -82,6 +86,12 @@ class Engine:
         return samples
 
     def sleep(self) -> None:
+        """SGLang refuses this until its scheduler has dropped the requests that just ended."""
+        for _ in range(SLEEP_RETRIES):
+            with contextlib.suppress(RuntimeError):
+                self._engine.release_memory_occupation()
+                return
+            time.sleep(0.002)
         self._engine.release_memory_occupation()
 
     def wake(self) -> None:

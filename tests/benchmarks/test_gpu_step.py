@@ -16,19 +16,19 @@ from benchmarks.gpu_step.figures import GENERATE, PASSES, UPDATE
 
 STEP = [
     (0.0, "install", None),
-    (0.1, "publish", None),  # the ledger's note that the version is served
     (4.5, "seal", None),
     (4.75, "phase", "forward_backward"),
     (8.75, "phase", "reduce"),
     (9.0, "commit", None),
     (9.25, "publish", None),
+    (9.5, "publish", None, "rollout"),  # the ledger may hear of it while the engine loads
 ]
 ORIGIN = {"command": "python -m benchmarks.gpu_step", "commit": "abc1234", "date": "2030-01-02"}
 
 
-def event(mono_s, kind, phase=None, cause=None, **data):
+def event(mono_s, kind, phase=None, name="serving", cause=None, **data):
     data |= {"load_ms": 250, "prove_ms": 125}
-    return SimpleNamespace(mono_s=mono_s, kind=kind, phase=phase, cause=cause, name="x", data=data)
+    return SimpleNamespace(mono_s=mono_s, kind=kind, phase=phase, cause=cause, name=name, data=data)
 
 
 def job_of(steps):
