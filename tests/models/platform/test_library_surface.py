@@ -136,7 +136,7 @@ torch/distributed/checkpoint/filesystem.py _FileSystemWriter
 torch/distributed/distributed_c10d.py _distributed_c10d all_to_all _abort_process_group
     _get_default_store _resolve_process_group _world _coalescing_manager
 torch/distributed/fsdp/_fully_shard/_fsdp_param.py _module_info _sharded_param_data
-    reset_sharded_param unsharded_accumulated_grad
+    reset_sharded_param
 torch/distributed/fsdp/_fully_shard/_fsdp_state.py _is_root
 torch/distributed/fsdp/_fully_shard/_fully_shard.py _get_fsdp_state _fsdp_param_groups fsdp_params
 torch/distributed/rendezvous.py TCPStore

@@ -70,16 +70,11 @@ def reshard(models: Iterable[torch.nn.Module]) -> None:
 
 
 def reset_fsdp(models: Iterable[torch.nn.Module]) -> None:
-    """Undo what an unfinished pass has left in FSDP. No collective."""
+    """Undo what an unfinished pass has left in FSDP, and drop the gradients. No collective."""
     sharded = [m for model in models for m in model.modules() if isinstance(m, FSDPModule)]
     for module in sharded:
-        if (state := module._get_fsdp_state())._is_root:
+        if module._get_fsdp_state()._is_root:
             module.reset_iter_state()
-        # That keeps the gradients which were not reduced yet.
-        for record in (r for group in state._fsdp_param_groups for r in group.fsdp_params):
-            record.unsharded_accumulated_grad = None
-            if hasattr(record, "_unsharded_param"):
-                record.unsharded_param.grad = None
 
 
 def all_finite(tensors: Iterable[torch.Tensor]) -> bool:
