@@ -252,7 +252,7 @@ NOT_LEARNING = {
     "model": "name flavor hf_assets_path revision",
     "optimizer": "implementation",
     "training": """local_batch_size enable_cpu_offload disable_cuda_graphs mixed_precision_reduce
-        gc_freq gc_debug""",
+        gc_freq gc_debug loss_chunk_tokens""",
     "debug": """spmd_typechecking deterministic deterministic_warn_only moe_force_load_balance
         detect_anomaly batch_invariant print_config save_config_file enable_structured_logging""",
     "rl": """skip_zero_gradient reward_timeout_s reward_workers reward_concurrency isolate_rewards
@@ -266,7 +266,7 @@ NOT_LEARNING = {
         engine_start_timeout_s min_engines
         standby_engines refill_start external_urls groups placement router stream_interval_tokens
         request_timeout_s max_concurrent_groups weight_transport pause_mode install_timeout_s
-        publish_buffer_mb journal join_address""",
+        publish_buffer_mb journal join_address offload""",
     FT: """enable process_group process_group_timeout_ms replica_id group_size min_replica_size
         replica_groups ranks_per_group heartbeat_timeout_ms join_timeout_ms
         lighthouse_min_replicas quorum_timeout_s quorum_retries

@@ -169,13 +169,15 @@ def test_training_counts_attention():
 
 def test_fsdp_sets_the_time_where_experts_cross_nodes_for_each_micro_batch():
     recipe = Recipe(MOE)
-    rows, own = 2048 * 0.6 / 16, recipe.size.in_experts / 8
+    filled = 1 - 0.6 / 2  # on average, a row leaves room for half a sample
+    rows, own = 2048 * 0.6 / 16 / filled, recipe.size.in_experts / 8
     gathers = 2.75  # with the pass for the old log-probs of three of the four updates
     experts_s = rows * own * (2 * gathers + 4) * 7 / 8 / RDMA_BYTES_PER_S
     assert experts_s < recipe.time().training_s < 1.05 * experts_s
     assert recipe.training(per_node=64).total_s < 0.6 * experts_s
     larger = Recipe(MOE, None, "--training.local_batch_size=2")
-    assert larger.training().fsdp_s == pytest.approx(recipe.training().fsdp_s / 2)
+    fewer = filled / (1 + filled)
+    assert larger.training().fsdp_s == pytest.approx(fewer * recipe.training().fsdp_s, rel=0.02)
 
 
 def test_the_nodes_of_a_placed_group_count():
