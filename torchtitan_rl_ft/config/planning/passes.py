@@ -18,6 +18,7 @@ from torchtitan_rl_ft.config.derived.published import ITEM_BYTES
 from torchtitan_rl_ft.config.planning.context_degrees import DEGREE as CONTEXT_DEGREE
 from torchtitan_rl_ft.config.planning.model_sizes import image_tokens
 from torchtitan_rl_ft.config.planning.trainer_options import (
+    GPU_CHUNK_TOKENS,
     LOSS_CHUNK,
     compiles,
     compute_dtype,
@@ -106,7 +107,8 @@ class Passes:
         logits = 4 * self._logits
         loss = int(copies * logits) + (self._tensor > 1) * logits // self._tensor
         gathered = self._gathered(self._records * self._head)
-        freed = 0 if self._fused_loss else logits  # Inductor reuses its buffers
+        # Larger chunks leave no larger gaps in traces, and Inductor reuses its buffers.
+        freed = 0 if self._fused_loss else min(logits, 4 * GPU_CHUNK_TOKENS * model.vocab_size)
         gaps = max(freed, size * self._head * self._has_fsdp())
         if not model.adapter:  # the chunks' gradients add up in float32, and FSDP copies the sum
             gradient = (size * self._records if self._reduces_head_last else 4) * self._head
