@@ -106,4 +106,4 @@ class GpuJob(Job):
         for folder in sorted(self.folder.path.glob("logs/*")):
             logs += sorted(folder.glob("attempt_*.log"), key=lambda log: log.stat().st_mtime)[-1:]
         paths = dict.fromkeys(self.folder.path / log for log in logs)
-        return "\n".join(line for path in paths for line in (f"--- {path}", *last_lines(path, 50)))
+        return "\n".join(line for path in paths for line in (f"--- {path}", *last_lines(path, 80)))
