@@ -58,6 +58,7 @@ trainer.checkpoint.storage:LoadPlanner commit_tensor
 trainer.context_parallel.layout:GroupLayout get_all_one_dimensional_meshes non_data_parallel_size
 trainer.image_encoder:ImageEncoder forward
 trainer.losses.recorder:RecordingLoss __call__
+trainer.memory.recomputation:PartialAC apply _wrap_block
 trainer.optimizers:RLOptimizers _resolve_optimizer_factory
 trainer.replica.group:ReplicaGroup enabled get_dp_info maybe_set_all_reduce_hook
 trainer.replica.manager:Manager wait_quorum
