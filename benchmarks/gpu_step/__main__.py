@@ -36,7 +36,7 @@ import json
 import os
 import sys
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -115,7 +115,7 @@ def _stored_parts(out: Path | None) -> dict[str, Any]:
 
 
 def _measure(
-    task: loads.Task, sides: list[str], args: argparse.Namespace, libraries: Path | None
+    task: loads.Task, sides: Sequence[str], args: argparse.Namespace, libraries: Path | None
 ) -> Iterator[tuple[str, Part]]:
     """Yield each side's result as soon as it is known. The plain loop imports its libraries while
     our job starts, and is idle while that is timed."""
