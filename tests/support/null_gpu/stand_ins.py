@@ -9,7 +9,6 @@ from types import SimpleNamespace
 import numpy as np
 import torch
 import torch.distributed as dist
-from torch.distributed import device_mesh
 from torchtitan.distributed.activation_checkpoint import SelectiveAC
 from torchtitan.models.common.attention import FlexAttention
 
@@ -44,15 +43,12 @@ def other_ranks(ranks):
 
     def without_rendezvous(*args, **kwargs):
         init(*args, **kwargs | {"store": dist.HashStore(), "rank": 0, "world_size": ranks})
+        # Otherwise torch splits the communicator, and only the other ranks know a part's size.
+        dist.group.WORLD.bound_device_id = None
 
     def alone_on_gloo(*args, **kwargs):
         return new_group(*args, **kwargs | ({"ranks": [0]} if "gloo" in kwargs.values() else {}))
 
-    def own_group(parent_pg, split_ranks, **options):
-        """NCCL would learn the size of a split communicator from the other ranks."""
-        return new_group(next(ranks for ranks in split_ranks if 0 in ranks), **options)
-
-    patch(device_mesh, "split_group", own_group)
     patch(dist, "init_process_group", without_rendezvous)
     patch(dist, "new_group", alone_on_gloo)
     patch(GroupLink, "gather", lambda _, value: [value] * ranks)
