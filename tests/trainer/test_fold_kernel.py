@@ -60,5 +60,11 @@ def test_a_wrong_kernel_is_not_used(monkeypatch, caplog):
     assert "their Triton kernel is wrong" in caplog.text
 
 
+def test_no_kernel_is_built_where_compiling_is_off(monkeypatch):
+    monkeypatch.setenv("TORCHDYNAMO_DISABLE", "1")
+    monkeypatch.delattr(state_hashes, "_hash_together")
+    assert not state_hashes._kernel_works.__wrapped__(GPU)
+
+
 if __name__ == "__main__":
     the_kernel_gives_the_hashes_of_the_operators()

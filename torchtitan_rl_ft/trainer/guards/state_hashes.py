@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import logging
+import os
 from collections.abc import Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 
@@ -92,6 +93,8 @@ def _hash_together(tensors: Sequence[torch.Tensor]) -> list[int]:
 def _kernel_works(device: torch.device) -> bool:
     """Whether the kernel gives the right hashes. A wrong one would convict a healthy state, or
     overlook a corrupt one, and nothing else would show that."""
+    if os.environ.get("TORCHDYNAMO_DISABLE") == "1":  # this process is to compile nothing
+        return False
     data = torch.arange(1 << 18, device="cpu").mul(0x9E3779B1).int().view(torch.uint8)
     sizes, copy = (len(data) - 2, 4 * ROW_WORDS, 6), to_device(data, device)
     found = _hash_together([copy[:size] for size in sizes])
