@@ -26,7 +26,7 @@ class Group:
 
     def __init__(self, path):
         self.keys = {"recovery.role_max_restarts": 3, "recovery.below_minimum_timeout_s": 300}
-        self.keys |= savings.BEFORE_SPEED
+        self.keys |= savings.LEAST
         self.job = SimpleNamespace(
             run_folder=RunFolder(path), values={"parallelism": {}}, get=self.keys.get
         )

@@ -1,7 +1,5 @@
 """What an automatic layout does with the memory that it has left."""
 
-from dataclasses import replace
-
 import pytest
 
 from torchtitan_rl_ft.base.host.gpus import Gpu, assume_gpus
@@ -16,14 +14,13 @@ from torchtitan_rl_ft.config.planning.layout.choices import (
     default_layout,
 )
 from torchtitan_rl_ft.config.planning.layout.search import HEADROOM
-from torchtitan_rl_ft.config.planning.layout.speed import compiles_by_default
 from torchtitan_rl_ft.config.planning.memory import GIB, trainer_rank
 from torchtitan_rl_ft.config.planning.text import render
-from torchtitan_rl_ft.config.planning.trainer_options import COMPILE, LOSS_CHUNK, SKIP_LAYERS
+from torchtitan_rl_ft.config.planning.trainer_options import LOSS_CHUNK, SKIP_LAYERS
 from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.job.preflight.auto_layout import Planner
 from torchtitan_rl_ft.job.preflight.checks import check
-from torchtitan_rl_ft.models.architecture import Architecture, Experts
+from torchtitan_rl_ft.models.architecture import Architecture
 from torchtitan_rl_ft.models.rope import Rope
 from torchtitan_rl_ft.models.size import ModelSize
 
@@ -34,7 +31,7 @@ QWEN3 = Architecture(
     tied_embeddings=True,
 )
 SIZE, RECIPE = ModelSize.of(QWEN3), "--job.config_file=qwen3_gsm8k_1gpu.toml"
-KEYS = (MICRO_BATCH, SKIP_LAYERS, LOSS_CHUNK, COMPILE, OFFLOAD)
+KEYS = (MICRO_BATCH, SKIP_LAYERS, LOSS_CHUNK, OFFLOAD)
 
 
 @pytest.fixture(autouse=True)
@@ -62,8 +59,8 @@ def needed(job):
 
 def test_a_large_gpu_gets_every_setting_at_its_fastest():
     chosen = choose(139)
-    assert settings(chosen.job) == (32, 28, 8192, True, False)
-    assert "micro-batch 32, no recomputation in 28 layers, compiled, no offloading;" in chosen.text
+    assert settings(chosen.job) == (32, 28, 8192, False)
+    assert "micro-batch 32, no recomputation in 28 layers, no offloading;" in chosen.text
     plan = JobPlan.of(chosen.job.sections).on_host((Gpu("0", 139 * GIB),))
     table = "\n".join(render(chosen.job, plan, SIZE))
     assert "stays on the GPU, beside an engine's" in table and "grows" not in table
@@ -87,8 +84,8 @@ def test_the_recipe_takes_one_gpu_of_many():
 
 def test_the_users_keys_stay():
     keys = [f"--{MICRO_BATCH}=3", "--activation_checkpoint.mode=full", f"--{LOSS_CHUNK}=512"]
-    job = choose(139, *keys, f"--{COMPILE}=false", f"--{OFFLOAD}=true").job
-    assert settings(job) == (3, 0, 512, False, True)
+    job = choose(139, *keys, f"--{OFFLOAD}=true").job
+    assert settings(job) == (3, 0, 512, True)
     assert choose(139, f"--{SKIP_LAYERS}=5").job.get(SKIP_LAYERS) == 5
 
 
@@ -109,16 +106,3 @@ def test_a_resume_may_set_what_the_planner_had_built_on():
 def test_a_kept_engine_keeps_its_way_of_sharing_the_gpu(offload):
     chosen = choose(139, session=frozen(choose(139, f"--{OFFLOAD}={offload}".lower()).job))
     assert chosen.keeps_engines and chosen.job.get(OFFLOAD) == offload
-
-
-def test_only_what_is_tested_compiles_by_default():
-    assert compiles_by_default(resolve([]), SIZE)
-    experts = Experts(count=8, active=2, normalized=True)
-    for model in (replace(SIZE, wrapped="gemma3_text"), replace(SIZE, experts=experts)):
-        assert not compiles_by_default(resolve([]), model)
-    for key in (
-        "--parallelism.tensor_parallel_degree=2",
-        "--rl.loss_function=losses:own",
-        "--debug.deterministic=true",
-    ):
-        assert not compiles_by_default(resolve([key]), SIZE)

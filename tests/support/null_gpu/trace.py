@@ -3,7 +3,6 @@
     python -m null_gpu.trace [OPTIONS] "MODEL GPUS GIB [RECIPE] [--key=value ...]" ...
 
 MODEL is a name from models.py. Without a recipe, the job is that of docs/guide/first-gpu-job.md.
-Nothing is compiled without --compiled or --compile.enable=true, whatever the planner would choose.
 rank.py runs the real loop, and stand_ins.py has all that it replaces.
 """
 
@@ -50,7 +49,7 @@ class Case:
     scales: tuple[float, ...] = (1,)  # of the samples' lengths, for the steps in turn
     sm: int = 90  # the GPU's architecture
     limited: bool = False  # the allocator gets only what the plan leaves it of the GPU
-    compiled: bool = False  # compile FlexAttention, and all that the planner chooses to
+    compiled: bool = False  # compile FlexAttention, instead of only allocating its tensors
 
     @property
     def gpu_bytes(self):
@@ -61,8 +60,6 @@ class Case:
         model, gpus, gib, *keys = self.text.split()
         has_recipe = keys and keys[0].endswith(".toml")
         keys = [f"--job.config_file={keys[0]}", *keys[1:]] if has_recipe else [*GUIDE, *keys]
-        if not (self.compiled or "--compile.enable" in self.text):
-            keys.append("--compile.enable=false")
         keys += [f"--model.hf_assets_path={models.write(folder, model)}", "--model.flavor=hf"]
         keys += [f"--job.dump_folder={folder}/run", "--rollout.weight_transport=nixl"]
         with machine(int(gpus), float(gib)):

@@ -199,7 +199,7 @@ TITAN_HELP: dict[str, dict[str, str]] = {
     "compile": {
         "enable": (
             "Compile the trainer's components with torch.compile. A mixture of experts compiles "
-            'only in bfloat16. On GPUs, job.layout = "auto" turns it on for most dense models.'
+            "only in bfloat16."
         ),
         "enable_async_tensor_parallel": (
             "Overlap the communication of tensor parallelism with computation. The model must be "

@@ -33,6 +33,7 @@ from torchtitan_rl_ft.base.session_folder import Owner
 from torchtitan_rl_ft.config.planning.layout.choices import BEFORE_SPEED
 from torchtitan_rl_ft.config.planning.memory_changes import MemoryChanges
 from torchtitan_rl_ft.config.planning.trainer_options import (
+    COMPILE,
     GPU_CHUNK_TOKENS,
     LOSS_CHUNK,
     SKIP_LAYERS,
@@ -71,8 +72,10 @@ KEYS = (
     "training.mixed_precision_param",
     "training.seq_len",
 )
-"""A run forgets its savings when one of these changes, or one of `BEFORE_SPEED`, or its
+"""A run forgets its savings when one of these changes, or one of `LEAST`, or its
 parallelism, or its devices."""
+
+LEAST = BEFORE_SPEED | {COMPILE: False}
 
 POLL_S = 0.25
 STANDBY = "standby"
@@ -82,9 +85,7 @@ class MemorySaver:
     def __init__(self, job: Resolved, abandon_pass: Callable[[], None]) -> None:
         """`abandon_pass` drops all that an unfinished pass has left in the model and the loss."""
         self._job, self._abandon_pass = job, abandon_pass
-        spent = [
-            (key, job.get(key)) for key, least in BEFORE_SPEED.items() if job.get(key) != least
-        ]
+        spent = [(key, job.get(key)) for key, least in LEAST.items() if job.get(key) != least]
         conditions = _device(), job.values["parallelism"], [*map(job.get, KEYS), *spent]
         self._changes = MemoryChanges(job.run_folder, History, conditions, "trainers")
         self._may_restart = is_supervised() and job.get("recovery.role_max_restarts") > 0

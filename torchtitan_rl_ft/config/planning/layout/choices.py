@@ -16,7 +16,6 @@ from torchtitan_rl_ft.config.planning.context_degrees import DEGREE as CONTEXT_D
 from torchtitan_rl_ft.config.planning.job_plan import JobPlan
 from torchtitan_rl_ft.config.planning.placement import DEVICE_OPTIONS, engine_ranks
 from torchtitan_rl_ft.config.planning.trainer_options import (
-    COMPILE,
     GPU_CHUNK_TOKENS,
     LOSS_CHUNK,
     SKIP_LAYERS,
@@ -29,7 +28,7 @@ MICRO_BATCH, OFFLOAD = "training.local_batch_size", "rollout.offload"
 SIZE_KEYS = (PLACEMENT, ENGINES, GROUPS, RANKS, MICRO_BATCH, CONTEXT_DEGREE)
 KEYS = (PLACEMENT, ENGINES, GROUPS, RANKS, CONTEXT_DEGREE, ARGUMENTS, EXPERT_DEGREE)
 
-BEFORE_SPEED = {SKIP_LAYERS: 0, LOSS_CHUNK: GPU_CHUNK_TOKENS, COMPILE: False, OFFLOAD: True}
+BEFORE_SPEED = {SKIP_LAYERS: 0, LOSS_CHUNK: GPU_CHUNK_TOKENS, OFFLOAD: True}
 """The values with which a layout must fit. speed.py then changes them."""
 
 NODE_GPUS = 8

@@ -19,12 +19,10 @@ from torchtitan_rl_ft.config.planning.job_plan import JobPlan
 from torchtitan_rl_ft.config.planning.layout.choices import MICRO_BATCH, OFFLOAD, assign, is_open
 from torchtitan_rl_ft.config.planning.trainer_options import (
     CHUNK_PARTS,
-    COMPILE,
     LOSS_CHUNK,
     SKIP_LAYERS,
 )
 from torchtitan_rl_ft.config.planning.training_time import TrainingTime
-from torchtitan_rl_ft.config.registry import OWN_MODULE
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.models.size import ModelSize
 
@@ -49,7 +47,7 @@ class Speed:
 
     def fastest(self, job: Resolved, *, engines_may_stay: bool) -> Resolved:
         """`job` has the settings that need least memory."""
-        starts = [job := assign(job, {COMPILE: compiles_by_default(job, self.model)})]
+        starts = [job]
         if engines_may_stay and self.plan.colocated and is_open(job, OFFLOAD):
             starts += filter(self.has_room, [assign(job, {OFFLOAD: False})])
         options = [self._filled(sized) for start in starts for sized in self.micro_batches(start)]
@@ -92,16 +90,3 @@ class Speed:
 
 def batch_parts(job: Resolved, plan: JobPlan) -> int:
     return data_parallel_parts(plan.trainers.count, plan.trainers.ranks, job.values["parallelism"])
-
-
-def compiles_by_default(job: Resolved, model: ModelSize) -> bool:
-    """TorchTitan's dense decoders do, where Inductor's kernels are tested for rows of any length.
-    The user's own model or loss runs as it is written. A deterministic job does not compile,
-    because each process would choose its kernels by timing them."""
-    is_tested = (
-        not (model.wrapped or model.experts)
-        and job.get("parallelism.tensor_parallel_degree") == 1
-        and job.get("parallelism.spmd_backend") == "spmd_types"
-    )
-    has_own_code = job.sections.job.module != OWN_MODULE or job.sections.rl.loss_function
-    return is_tested and not (has_own_code or job.get("debug.deterministic"))

@@ -15,7 +15,7 @@ from torchtitan_rl_ft.config.planning.layout.choices import (
 )
 from torchtitan_rl_ft.config.planning.layout.search import Search
 from torchtitan_rl_ft.config.planning.memory import GIB
-from torchtitan_rl_ft.config.planning.trainer_options import COMPILE, SKIP_LAYERS
+from torchtitan_rl_ft.config.planning.trainer_options import SKIP_LAYERS
 from torchtitan_rl_ft.config.resolve import Resolved
 
 
@@ -43,7 +43,6 @@ def _for_speed(job: Resolved) -> str:
     """What the planner has spent memory on."""
     said = {
         SKIP_LAYERS: f"no recomputation in {counted(job.get(SKIP_LAYERS), 'layer')}",
-        COMPILE: "compiled",
         OFFLOAD: "no offloading",
     }
     changed = [key for key in said if is_planned(job, key) and job.get(key) != BEFORE_SPEED[key]]
