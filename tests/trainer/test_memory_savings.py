@@ -6,11 +6,12 @@ import numpy as np
 import pytest
 from sealed_batches import sealed
 
+from torchtitan_rl_ft.config.planning.memory_changes import must_offload
 from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.trainer.errors import PassTooLarge
 from torchtitan_rl_ft.trainer.group_link import GroupLink
 from torchtitan_rl_ft.trainer.losses.batching import MicroBatcher
-from torchtitan_rl_ft.trainer.memory import advice, savings
+from torchtitan_rl_ft.trainer.memory import advice, alarm, savings
 
 BATCH = sealed([([n % 3, 1], [2] * n, 1.0, [-1.0] * n) for n in (1, 2, 3, 5, 8, 13, 21, 21)])
 
@@ -57,6 +58,22 @@ def test_other_devices_and_changed_values_start_afresh(saver, monkeypatch):
     assert limit_of(saver("--activation_checkpoint.mode=selective")) == 0
     monkeypatch.setattr(savings, "_device", lambda: "a larger GPU")
     assert limit_of(saver()) == 0
+
+
+@pytest.mark.parametrize("planned", [True, False])
+def test_a_resident_trainer_that_never_fits_tells_the_planner(tmp_path, monkeypatch, planned):
+    keys = ["--rl.mode=sync", "--rollout.placement=colocated", "--recovery.role_max_restarts=0"]
+    job = resolve([f"--job.dump_folder={tmp_path}", *keys, "--rollout.offload=false"])
+    memory = savings.MemorySaver(
+        job.with_layout({"rollout.offload": False} if planned else {}), int
+    )
+    memory._checkpoints = True
+    row = SimpleNamespace(samples=[0], images=())
+    monkeypatch.setattr(alarm, "is_alone", lambda: False)  # so that it does not wait
+    monkeypatch.setattr(advice, "remedy", lambda *_, **__: "")
+    error = memory._adapt("out", row, 64, SimpleNamespace(half_of=lambda row: 0))
+    assert ("run the job again" in str(error)) == planned
+    assert must_offload(job.run_folder).read() == [True] * planned
 
 
 def test_another_error_changes_nothing(saver):

@@ -15,6 +15,7 @@ from torchtitan_rl_ft.config.planning.layout.choices import (
 )
 from torchtitan_rl_ft.config.planning.layout.search import HEADROOM
 from torchtitan_rl_ft.config.planning.memory import GIB, trainer_rank
+from torchtitan_rl_ft.config.planning.memory_changes import must_offload
 from torchtitan_rl_ft.config.planning.text import render
 from torchtitan_rl_ft.config.planning.trainer_options import LOSS_CHUNK, SKIP_LAYERS
 from torchtitan_rl_ft.config.resolve import resolve
@@ -106,3 +107,13 @@ def test_a_resume_may_set_what_the_planner_had_built_on():
 def test_a_kept_engine_keeps_its_way_of_sharing_the_gpu(offload):
     chosen = choose(139, session=frozen(choose(139, f"--{OFFLOAD}={offload}".lower()).job))
     assert chosen.keeps_engines and chosen.job.get(OFFLOAD) == offload
+
+
+def test_a_run_that_has_not_fitted_beside_its_engine_takes_turns_with_a_new_one():
+    resident = choose(139).job
+    must_offload(resident.run_folder).write("trainer-0", True)
+    chosen = choose(139, session=frozen(resident))
+    assert chosen.job.get(OFFLOAD) and not chosen.keeps_engines
+    assert choose(139, session=frozen(chosen.job)).keeps_engines
+    asked = choose(139, f"--{OFFLOAD}=false", session=frozen(resident))
+    assert asked.keeps_engines and not asked.job.get(OFFLOAD)

@@ -54,3 +54,8 @@ class MemoryChanges(Generic[T]):
 
     def write(self, writer: str, record: T) -> None:
         write_atomic(self.folder / f"{writer}{self._suffix}", msgspec.json.encode(record))
+
+
+def must_offload(run: RunFolder) -> MemoryChanges[bool]:
+    """Has a record once a trainer of the run has not fitted beside a resident engine."""
+    return MemoryChanges(run, bool, None, "offload")

@@ -17,15 +17,18 @@ from torchtitan_rl_ft.config.derived.model_folder import model_errors, preview_f
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.planning.job_plan import Host, Nodes
 from torchtitan_rl_ft.config.planning.layout.choices import (
+    OFFLOAD,
     default_layout,
     earlier_job,
     fixed_by_session,
+    is_open,
     recorded_layout,
     widened,
 )
 from torchtitan_rl_ft.config.planning.layout.remedies import no_layout
 from torchtitan_rl_ft.config.planning.layout.search import Search
 from torchtitan_rl_ft.config.planning.layout.summary import machine, summary
+from torchtitan_rl_ft.config.planning.memory_changes import must_offload
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.job.preflight.checks import all_problems
 from torchtitan_rl_ft.job.preflight.rules import cluster, groups, recovery, replica_groups, sizes
@@ -85,7 +88,10 @@ class Planner:
 
     def search(self, job: Resolved, hosts: Sequence[Host]) -> Search:
         first, earlier = default_layout(job), earlier_job(job)
-        return Search(first, hosts, self._size, self._problems, _is_valid, earlier=earlier)
+        search = Search(first, hosts, self._size, self._problems, _is_valid, earlier=earlier)
+        if is_open(first, OFFLOAD) and must_offload(job.run_folder).read():
+            return replace(search, fixed={OFFLOAD: True})
+        return search
 
     def on_host(self, job: Resolved, host: Host, session: Mapping[str, Any] | None) -> Chosen:
         """Plan around the engines of a kept `session`, given its keys, or else afresh."""
@@ -133,7 +139,10 @@ def _afresh(search: Search) -> Chosen:
 
 
 def _around(search: Search, session: Mapping[str, Any], kept: Nodes) -> Chosen | None:
-    search = replace(search, fixed=fixed_by_session(search.job, session), kept=kept)
+    fixed = fixed_by_session(search.job, session)
+    if fixed | dict(search.fixed) != fixed:  # the run needs other engines
+        return None
+    search = replace(search, fixed=fixed, kept=kept)
     if (job := search.best()) is None:
         return None
     where = f"{machine(search)}, with the kept session's engines"

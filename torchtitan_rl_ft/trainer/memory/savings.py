@@ -4,7 +4,7 @@
     this size has fitted before     wait, and try it again: briefly, or for longer with one sample
     the row had several samples     halve the micro-batch
     it had one                      checkpoint every layer and take small chunks, in a new process
-    that was on                     nothing is left
+    that was on                     nothing is left, except that the next job may offload
 
 A group of one rank repeats its passes. In a larger one the others wait in a collective, so it
 restarts, and its successor does the waiting. history.py says when a change is undone.
@@ -30,8 +30,8 @@ import torch
 from torchtitan_rl_ft.base.liveness import clock, pulse
 from torchtitan_rl_ft.base.run_folder import is_supervised
 from torchtitan_rl_ft.base.session_folder import Owner
-from torchtitan_rl_ft.config.planning.layout.choices import BEFORE_SPEED
-from torchtitan_rl_ft.config.planning.memory_changes import MemoryChanges
+from torchtitan_rl_ft.config.planning.layout.choices import BEFORE_SPEED, OFFLOAD, is_planned
+from torchtitan_rl_ft.config.planning.memory_changes import MemoryChanges, must_offload
 from torchtitan_rl_ft.config.planning.trainer_options import (
     COMPILE,
     GPU_CHUNK_TOKENS,
@@ -241,6 +241,9 @@ class MemorySaver:
         else:
             self._store(history)
             remedy = advice.remedy(self._job, adapted=True)
+            if self._job.sections.rollout.is_resident and is_planned(self._job, OFFLOAD):
+                must_offload(self._job.run_folder).write(history.group, True)
+                remedy = f"run the job again, and it will set {OFFLOAD} = true"
             remedy += "; or lower data.max_image_pixels in a new run" * bool(row.images)
             return PassTooLarge(f"{what} and full activation checkpointing: {remedy}")
         if rebuilds := history.full_checkpointing and not self._checkpoints:

@@ -85,7 +85,7 @@ class Search:
     """Whether a job obeys all rules, as it must after a remedy."""
 
     fixed: Mapping[str, Any] = field(default_factory=dict)
-    """The engine keys of a kept serving session."""
+    """The engine keys of a kept serving session, or those that the run has found it needs."""
 
     kept: Nodes = field(default_factory=dict)
     """The nodes of its engines."""
