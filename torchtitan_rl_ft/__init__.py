@@ -10,7 +10,7 @@ Each name is imported on first use, and none of them imports torch.
 import os
 import warnings
 
-__version__ = "0.6.0"
+__version__ = "0.7.0"
 
 __all__ = [
     "AdvantageFunction",
