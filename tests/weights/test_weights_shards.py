@@ -2,6 +2,7 @@
 
 import itertools
 import math
+import weakref
 from types import SimpleNamespace
 
 import pytest
@@ -76,6 +77,26 @@ def empty(image):
 
 def write(plan, tensors, data):
     return write_shards(plan, tensors, data.numpy().data, 1 << 20)
+
+
+def test_a_batch_does_not_keep_the_whole_tensors_of_its_parts(monkeypatch):
+    monkeypatch.setattr(shards, "MIN_PART_BYTES", 4)
+    tensors, ranks = {f"w{i}": torch.full((64, 8), float(i)) for i in range(10)}, tuple(range(8))
+    held = {r: dict.fromkeys(tensors, Placed("F32", (64, 8), None, r, 8, ranks)) for r in ranks}
+    plan, storages, alive = plans_of(held, ranks)[0], [], []
+
+    def merge(some):
+        alive.append(sum(storage() is not None for storage in storages))
+        merged = {name: tensor + 1 for name, tensor in some.items()}
+        storages.extend(weakref.ref(tensor.untyped_storage()) for tensor in merged.values())
+        return merged
+
+    data = empty(plan.image)
+    write_shards(plan, tensors, data.numpy().data, 2 * tensors["w0"].nbytes, merge)
+    assert len(alive) == 5 and max(alive) <= 1
+    for part in plan.gathered:
+        values = data[part.start : part.start + 256].view(torch.float32)
+        assert values.eq(tensors[part.name][0, 0] + 1).all()
 
 
 def written(tensors, layout, ranks):

@@ -166,11 +166,16 @@ def _map_chunks(
     """
 
     def cut(part: Part, source: torch.Tensor) -> Iterator[_Piece]:
-        """Yield the chunks of `part`, as views of `source`."""
+        """Yield the chunks of `part`, taken from `source`."""
         values = source.reshape(-1)[part.local : part.local + part.run[1] - part.run[0]]
         if write is None or not values.numel() or abandoned():
             return
         dtype = _TORCH_DTYPES[plan.image.tensors[part.name].dtype]
+        storage = values.untyped_storage()
+        temporary = storage is not local_tensor(tensors[part.name]).untyped_storage()
+        if temporary and values.nbytes < storage.nbytes():
+            # Until its batch is full, a view would keep all of a gathered or merged tensor.
+            values = values.to(dtype, copy=True)
         pieces = values.split(CHUNK_BYTES // dtype.itemsize)
         for piece, start in zip(pieces, itertools.count(part.start, CHUNK_BYTES)):
             yield _Place(part.name, start, dtype), piece
