@@ -9,7 +9,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 
 import torch
-from xxhash import xxh3_64_intdigest
+from xxhash import xxh3_64
 
 from torchtitan_rl_ft.base.liveness import progress
 from torchtitan_rl_ft.models.platform.copies import to_device, wait_for_copies
@@ -153,6 +153,7 @@ def _folded(data: torch.Tensor) -> list[torch.Tensor]:
 
 
 def _digest(data: memoryview) -> int:
-    value = xxh3_64_intdigest(data)  # releases the GIL
+    hasher = xxh3_64()
+    hasher.update(data)  # releases the GIL, unlike the functions of xxhash 3
     progress.advance()
-    return value % MODULUS if data.nbytes else 0
+    return hasher.intdigest() % MODULUS if data.nbytes else 0
