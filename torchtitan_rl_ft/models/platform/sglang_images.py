@@ -187,8 +187,9 @@ def _adapt_scheduler(scheduler: Any) -> None:
         return embed(data_embedding_func, embedding_items, **rest)
 
     def compute_and_compare(checker: Any, *args: Any, **kwargs: Any) -> Any:
-        """SGLang never empties its cache of features. Serving asks for checksums after each load,
-        so features now last only as long as the tower that computed them."""
+        """SGLang keeps its cache of features through a load without a flush. Serving asks for
+        checksums after each load, so features last only as long as the tower that computed them.
+        """
         found = compute(checker, *args, **kwargs)
         tower = [value for name, value in found["checksums"].items() if name.startswith(TOWER)]
         if tower != known and mm_schedule.embedding_cache is not None:
