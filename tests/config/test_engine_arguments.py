@@ -29,6 +29,7 @@ REFUSED = [
     ("--speculative-draft-model /draft", DRAFT),
     ("--speculative-draft-model-pa=/draft", DRAFT),
     ("--grpc-mode", "without the engine's key"),
+    ("--metrics-server-port=9000", "without the engine's key"),
     ("--tokenizer-worker-num=2", "without the engine's key"),
 ]
 

@@ -38,6 +38,7 @@ def unguarded_server(args: Any) -> str | None:
         "--grpc-port": args.grpc_port is not None,
         "--encoder-only": args.encoder_only,
         "--use-ray": args.use_ray,
+        "--metrics-server-port": args.metrics_server_port is not None,
         "SGLANG_GRPC_PORT": envs.SGLANG_GRPC_PORT.get() is not None,
         "SGLANG_RUST_SERVER": envs.SGLANG_RUST_SERVER.get(),
     }

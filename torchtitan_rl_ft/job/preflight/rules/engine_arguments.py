@@ -14,6 +14,7 @@ SHARED = "rollout.engine_args"
 _OTHER_SERVERS = {
     "--tokenizer-worker-num": "1",
     **dict.fromkeys(("--grpc-mode", "--grpc-port", "--encoder-only", "--use-ray")),
+    "--metrics-server-port": None,
 }
 """The options with which SGLang starts another server, and the value with which it does not."""
 
