@@ -10,22 +10,33 @@ import io
 import pickle
 from collections import deque
 from collections.abc import Iterable
-from typing import Any
+from types import SimpleNamespace
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
 from torch import serialization
 
 
-class _Deque(list[Any]):
-    __slots__ = ("maxlen",)
+class _DequeMark(NamedTuple):
+    maxlen: int | None
 
-    def __init__(self, items: Iterable[Any] = (), maxlen: int | None = None) -> None:
-        super().__init__(items)
-        self.maxlen = maxlen
 
-    def __reduce__(self) -> Any:
-        return deque, (list(self), self.maxlen)
+def _deque(items: Iterable[Any] = (), maxlen: int | None = None) -> list[Any]:
+    """The loader fills only a plain list, so its first item says that it stands for a deque."""
+    return [_DequeMark(maxlen), *items]
+
+
+class _Pickler(pickle._Pickler):
+    """The pickler in C offers no hook for a plain list."""
+
+    def reducer_override(self, obj: Any) -> Any:
+        if type(obj) is list and obj and isinstance(obj[0], _DequeMark):
+            return deque, (obj[1:], obj[0].maxlen)
+        return NotImplemented
+
+
+_PICKLE: Any = SimpleNamespace(__name__=__name__, Pickler=_Pickler)
 
 
 class _Dtype:
@@ -79,11 +90,11 @@ def as_data(saved: io.BytesIO) -> io.BytesIO:
     """Check the result of `torch.save`, and return an equal one that any loader may be given.
     Raises UnpicklingError for a class that the user has not allowed."""
     users = serialization.get_safe_globals()
-    allowed = [*(each for each in users if each is not deque), (_Deque, "collections.deque")]
+    allowed = [*(each for each in users if each is not deque), (_deque, "collections.deque")]
     serialization.clear_safe_globals()
     serialization.add_safe_globals(allowed if np.dtype in users else allowed + _NUMPY)
     try:
-        torch.save(torch.load(saved, weights_only=True), checked := io.BytesIO())
+        torch.save(torch.load(saved, weights_only=True), checked := io.BytesIO(), _PICKLE)
     finally:
         serialization.clear_safe_globals()
         serialization.add_safe_globals(users)
