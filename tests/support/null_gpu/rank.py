@@ -26,7 +26,10 @@ from torchtitan_rl_ft import config_registry
 from torchtitan_rl_ft.base.events.log import read_events
 from torchtitan_rl_ft.base.run_folder import LIGHTHOUSE_ENV, RUN_ENV, START_NUMBER_ENV
 from torchtitan_rl_ft.config.derived.model_folder import model_folder
+from torchtitan_rl_ft.config.planning.engine_options import GPU_CONTEXT
 from torchtitan_rl_ft.config.planning.layout.summary import summary
+from torchtitan_rl_ft.config.planning.memory import trainer_rank
+from torchtitan_rl_ft.config.planning.model_sizes import policy_size
 from torchtitan_rl_ft.config.schema.keys import load_schema
 from torchtitan_rl_ft.journal.records import SealedBatch
 from torchtitan_rl_ft.journal.store import NewGroup
@@ -166,7 +169,10 @@ def run(found, folder):
     os.environ.update({LIGHTHOUSE_ENV: "unused", "TORCHTITAN_RL_FT_TOKEN": "traced-rank-token"})
     os.environ["NULL_GPU_SM"] = str(case.sm)
     if case.limited:
-        os.environ["NULL_GPU_MIB"] = str((case.gpu_bytes - found.outside) >> 20)
+        room = case.gpu_bytes - found.outside
+        if job.sections.rollout.is_resident:  # the trainer itself leaves this much alone
+            room += trainer_rank(job, policy_size(job), on_gpu=True).beside + GPU_CONTEXT
+        os.environ["NULL_GPU_MIB"] = str(room >> 20)
     stand_ins.other_ranks(ft.ranks_per_group)
     stand_ins.other_groups(ft.replica_groups)
     stand_ins.engines(folder, start_ledger(job, case))
