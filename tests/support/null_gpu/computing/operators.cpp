@@ -116,8 +116,10 @@ struct Computing : c10::OperatorKernel {
 bool launches_kernels(const OperatorHandle &op) {
   auto &schema = op.schema();
   bool is_view = schema.hasAnyAliasInfo() && !schema.is_mutable();
-  if (!schema.name().starts_with("aten::") || LEFT_ALONE.count(schema.name()) || is_view)
-    return false;
+  // FSDP has a kernel of its own for a layer whose gradients differ in dtype.
+  bool computes =
+      schema.name().starts_with("aten::") || schema.name() == "fsdp::chunk_cat_mixed_dtype";
+  if (!computes || LEFT_ALONE.count(schema.name()) || is_view) return false;
   return op.hasKernelForDispatchKey(DispatchKey::CUDA) ||
          op.operator_name() == c10::OperatorName("aten::copy_", "");
 }
