@@ -5,7 +5,7 @@ import json
 import pytest
 from shown_responses import HOSTILE, SHOWN, keep, saved_data
 from upgrade.harness import unpack
-from upgrade.releases import FIFTH, RELEASES, SIXTH
+from upgrade.releases import FIFTH, RELEASES
 
 from torchtitan_rl_ft import cli
 from torchtitan_rl_ft.base.run_folder import RunFolder
@@ -28,7 +28,7 @@ def test_the_killed_run_of_a_release(tmp_path, release, capsys):
     status = data["api/status"]
     assert status["health"]["state"] == "ended" and "was killed" in status["phase"]
     assert status["curves"]["reward"] and status["time_left_s"] is None
-    kept = [1, 2, 3, 4, 5] if release in (FIFTH, SIXTH) else []  # earlier ones kept no responses
+    kept = [1, 2, 3, 4, 5] if release in RELEASES[RELEASES.index(FIFTH) :] else []  # with responses
     assert [each["step"] for each in data["responses"]] == kept
     assert "leaves out" not in capsys.readouterr().err
 

@@ -200,6 +200,13 @@ class Workspace:
         program = (sys.executable, script) if script else COMMAND
         self.start(*self.release.job, *changes, program=program)
 
+    def supervisor(self):
+        """The job's own process, as opposed to its script and that script's fork server."""
+        job = psutil.Process(self.job.pid)
+        if self.release.script and self.release.script in job.cmdline():
+            (job,) = (c for c in job.children() if "torchtitan_rl_ft.cli.api.child" in c.cmdline())
+        return job
+
     def has_usable_objects(self):
         """Whether the release stored a script's objects, with this minor version of Python."""
         index = self.run / "inputs/job-1/objects/index.json"

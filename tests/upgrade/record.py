@@ -15,7 +15,6 @@ import tarfile
 import tempfile
 from pathlib import Path
 
-import psutil
 from PIL import Image
 
 import torchtitan_rl_ft
@@ -29,8 +28,9 @@ from .harness import (
     relocate,
     rewrite,
     unpack,
+    upgrade_job_file,
 )
-from .releases import FIFTH, FIRST, FOURTH, RELEASES, SIXTH, THIRD
+from .releases import FIFTH, FIRST, FOURTH, RELEASES, SEVENTH, SIXTH, THIRD
 from .resumed_job import resume
 
 CHAT_TEMPLATE = "{% for m in messages %}{{ m.content }}{% endfor %}>"
@@ -45,16 +45,14 @@ def record_run(workspace):
     write_inputs(workspace)
     workspace.env["XDG_CACHE_HOME"] = str(workspace.path / "cache")  # the run names its entries
     workspace.start_job()
-    if workspace.release in (THIRD, FOURTH, FIFTH, SIXTH):
+    if workspace.release in (THIRD, FOURTH, FIFTH, SIXTH, SEVENTH):
         workspace.wait_for(lambda: holds_episodes(workspace))
         (workspace.path / "hold").unlink()
     else:
         workspace.wait_for((workspace.run / "rollouts/6.safetensors").exists)
-    if workspace.release in (FOURTH, FIFTH, SIXTH):
+    if workspace.release in (FOURTH, FIFTH, SIXTH, SEVENTH):
         workspace.wait_for(lambda: has_uploaded(workspace, step=4))
-    process = psutil.Process(workspace.job.pid)
-    (supervisor,) = process.children() if workspace.release.script else [process]
-    supervisor.kill()
+    workspace.supervisor().kill()
     workspace.job.wait()
     workspace.wait_for_session("kept")
     shutil.copytree(workspace.sessions / "released", workspace.path / "session", ignore=LOCAL)
@@ -76,12 +74,14 @@ def has_uploaded(workspace, step):
 
 
 def write_inputs(workspace):
-    if workspace.release in (FIFTH, SIXTH):
+    if workspace.release in (FIFTH, SIXTH, SEVENTH):
         files = "script_job" if workspace.release is FIFTH else "settings_job"
         shutil.copytree(Path(__file__).with_name(files), workspace.path, dirs_exist_ok=True)
         (workspace.path / "hold").touch()
         write_vision_model(workspace.path / "model")
         write_pictured_rows(workspace.path)
+        if workspace.release is SEVENTH:
+            upgrade_job_file(workspace.path)
         return
     if workspace.release is FIRST:
         shutil.copy(FIRST.folder / "configs/rl_ft_debug.toml", workspace.path / "job.toml")
@@ -141,8 +141,8 @@ def archive(workspace, part, name):
             relocate_origins(copy, str(workspace.path), PLACEHOLDERS[0])
             edit_journal(copy, "VACUUM")
         for file in folder.glob("run/inputs/*/objects/*.pickle"):  # strings must keep their length
-            blanked = re.sub(code.encode(), lambda path: b"/" * len(path[0]), file.read_bytes())
-            file.write_bytes(blanked)
+            paths = f"{code}|{re.escape(str(workspace.path))}".encode()
+            file.write_bytes(re.sub(paths, lambda path: b"/" * len(path[0]), file.read_bytes()))
         with tarfile.open(release.folder / f"{name}.tar.xz", "w:xz") as tar:
             tar.add(folder / part, part, filter=without_owner)
 

@@ -90,4 +90,15 @@ SIXTH = Release(
     script="train.py",
 )
 
-RELEASES = (FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH)
+SEVENTH = Release(
+    commit="4a41b21d",
+    folder=Path(__file__).with_name("release_4a41b21d"),
+    job=NIXL,  # with the files of settings_job/
+    sealed=5,
+    script="train.py",
+)
+
+RELEASES = (FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH)
+
+BEFORE_FORMATS = RELEASES[: RELEASES.index(SEVENTH)]
+"""The releases whose run folders have no format number."""

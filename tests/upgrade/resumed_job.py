@@ -2,8 +2,6 @@
 
 from dataclasses import dataclass
 
-import psutil
-
 from .harness import read_lines
 
 THREE_EPOCHS = 18
@@ -19,9 +17,10 @@ class Resumed:
 def resume(workspace):
     """Resume, lose two roles, stop at SIGTERM, then finish with the session that was kept.
 
-    A script's run first resumes without the script, and at the end with it."""
+    A script's run first resumes without the script if it can, and at the end with it."""
     script = workspace.path / workspace.release.script
-    is_scriptless = workspace.has_usable_objects()
+    needs_script = (workspace.run / "script_settings.json").exists()
+    is_scriptless = workspace.has_usable_objects() and not needs_script
     workspace.let_claim_expire()
     if is_scriptless:
         script.rename(script.with_suffix(".away"))
@@ -35,7 +34,7 @@ def resume(workspace):
     workspace.output("chaos", "run", "kill rollout")
     workspace.wait_steps(3)
     workspace.wait_for(lambda: workspace.step() >= THREE_EPOCHS)
-    terminate_the_job(workspace)
+    workspace.supervisor().terminate()  # a script has no handler, and would not wait for the save
     stopped = workspace.exit_code()
 
     if is_scriptless:
@@ -44,14 +43,6 @@ def resume(workspace):
     changes = ("--fault_tolerance.replica_groups", 1, "--checkpoint.interval", 1)
     workspace.start_job("--training.steps", steps, *changes)
     return Resumed([stopped, workspace.exit_code()], steps)
-
-
-def terminate_the_job(workspace):
-    """Not its script, which has no handler and so would not wait for the save."""
-    job = psutil.Process(workspace.job.pid)
-    if workspace.release.script and workspace.release.script in job.cmdline():
-        (job,) = (c for c in job.children() if "torchtitan_rl_ft.cli.api.child" in c.cmdline())
-    job.terminate()
 
 
 def heal_a_group(workspace):

@@ -4,7 +4,7 @@ import re
 
 import pytest
 
-from .releases import SIXTH
+from .releases import FIFTH
 
 
 def row_of(prompt_text):
@@ -15,7 +15,7 @@ def scores(release, row, first_token):
     """By reward function."""
     red = 10 * row + (255 - row)  # of the image and of the mask
     found = {"colour": 10 + (first_token + red) % 8 / 16, "Width": (16 + row) / 128}
-    return found | {"bonus": 0.125 + 0.0625} if release is SIXTH else found
+    return found if release is FIFTH else found | {"bonus": 0.125 + 0.0625}
 
 
 def assert_rewards_are_the_scripts(release, dump):

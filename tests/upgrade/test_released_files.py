@@ -29,7 +29,7 @@ from torchtitan_rl_ft.trainer.train_dumps import load_train_dump
 
 from .harness import edit_journal, read_lines
 from .in_process import InProcessWorkspace
-from .releases import FIFTH, FIRST, FOURTH, RELEASES, SECOND, SIXTH, THIRD
+from .releases import BEFORE_FORMATS, FIFTH, FIRST, FOURTH, RELEASES, SECOND, SIXTH, THIRD
 
 of_the_episode_job = pytest.mark.parametrize("killed", [THIRD], indirect=True, ids=str)
 of_the_agent_job = pytest.mark.parametrize("killed", [FOURTH], indirect=True, ids=str)
@@ -103,7 +103,7 @@ def test_the_serving_session(killed):
     assert killed.json("status") == []
 
 
-@pytest.mark.parametrize("killed", RELEASES[1:], indirect=True, ids=str)
+@pytest.mark.parametrize("killed", BEFORE_FORMATS[1:], indirect=True, ids=str)
 @pytest.mark.parametrize("batches", [0, 5])
 def test_the_plugin_history_leaves_it_to_the_journal_what_was_scored(
     killed, monkeypatch, caplog, batches

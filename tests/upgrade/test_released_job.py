@@ -8,7 +8,7 @@ import pytest
 from torchtitan_rl_ft.rollout.dumps import load_dump
 
 from .harness import Workspace, read_lines, unpack_mirror
-from .releases import FIFTH, FIRST, FOURTH, SECOND, SIXTH, THIRD
+from .releases import FIFTH, FIRST, FOURTH, SECOND, SEVENTH, SIXTH, THIRD
 from .resumed_job import resume
 from .script_run import assert_rewards_are_the_scripts, scores
 from .stored_mirror import manifest_of
@@ -269,9 +269,13 @@ class TestScriptJob(ResumedScriptJob):
         assert any(f"at most {tokens} tokens" in w and "earlier in this run" in w for w in warnings)
 
 
-@pytest.mark.ci
 class TestSettingsJob(ResumedScriptJob):
     release = SIXTH
+
+
+@pytest.mark.ci
+class TestForkedScriptJob(ResumedScriptJob):
+    release = SEVENTH
 
 
 def test_the_script_resumes_its_killed_run_with_its_settings(tmp_path):

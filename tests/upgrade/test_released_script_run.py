@@ -19,7 +19,7 @@ from torchtitan_rl_ft.task.plugins.sources import Sources
 
 from .harness import read_lines
 from .in_process import InProcessWorkspace
-from .releases import FIFTH, SIXTH
+from .releases import FIFTH, SEVENTH, SIXTH
 from .script_run import assert_rewards_are_the_scripts, row_of, scores
 
 CALL_THE_OBJECTS = """
@@ -34,11 +34,11 @@ found["lambda"] = find("a test", "lambda")(numpy.array([2.0, 5.0])).tolist()
 found["loss"] = find("a test", "loss")(types.SimpleNamespace(ratio=2, advantage=3))
 print(json.dumps(found))
 """
-SEEN = {FIFTH: ("image", "mask"), SIXTH: ("image",)}
+SEEN = {FIFTH: ("image", "mask"), SIXTH: ("image",), SEVENTH: ("image",)}
 """The columns whose images the model sees."""
 
 
-@pytest.fixture(params=[FIFTH, SIXTH], ids=str)
+@pytest.fixture(params=[FIFTH, SIXTH, SEVENTH], ids=str)
 def killed(request, tmp_path):
     return InProcessWorkspace(tmp_path, request.param).restore()
 

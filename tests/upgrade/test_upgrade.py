@@ -42,7 +42,7 @@ from torchtitan_rl_ft.task.plugins.protocols import PluginContext, Prompt
 
 from .harness import PLUGIN, read_lines, unpack_mirror
 from .in_process import InProcessWorkspace
-from .releases import FIFTH, FIRST, FOURTH, RELEASES, SECOND, SIXTH, THIRD
+from .releases import BEFORE_FORMATS, FIFTH, FIRST, FOURTH, RELEASES, SECOND, SEVENTH, SIXTH, THIRD
 
 MATH = "torchtitan_rl_ft.rollout.tasks.math"
 
@@ -87,6 +87,7 @@ class Killed(BaseException):
     pass
 
 
+@of(*BEFORE_FORMATS)
 def test_a_kill_at_any_write_loses_nothing(killed, monkeypatch):
     """Every write ends with a rename, so this stops before and after each one."""
     (killed.run / "wandb").mkdir()
@@ -121,6 +122,18 @@ def test_a_kill_at_any_write_loses_nothing(killed, monkeypatch):
         upgrade(run)
         assert content(killed.run) == whole and (killed.run / "wandb/.id_salt").exists()
     assert point >= 4 and audit(killed.run / "journal").problems == []
+
+
+@of(SEVENTH)
+def test_a_run_of_format_2_gets_one_write_and_no_guesses(killed):
+    before, job = content(killed.run), Resolved.read(killed.run)
+    assert stored(killed.run)["format"] == 2
+    upgrade(RunFolder(killed.run))
+    changed = {name for name, _ in before.items() ^ content(killed.run).items()}
+    assert changed == {"config.resolved.json"}
+    assert stored(killed.run)["format"] == FORMAT and Resolved.read(killed.run) == job
+    job = next_job("--data.path=rows")
+    assert not job.get("data.lenient") and not job.get("data.guess_text")
 
 
 def test_a_second_upgrade_changes_nothing(killed):
@@ -171,7 +184,7 @@ def test_an_upgraded_run_has_its_own_prompts(killed):
         assert [series_of(job, held_out), series_of(job, held_out[1:])] == [0, 1]
 
 
-@of(*RELEASES[1:])
+@of(*BEFORE_FORMATS[1:])
 def test_the_guesses_become_keys_that_last(killed):
     images = {FIFTH: "all", SIXTH: "auto"}.get(killed.release, "none")
     for _ in range(2):  # the first resume replaces the stored configuration
@@ -365,7 +378,9 @@ def test_a_rollback_upgrades_the_folder_that_it_writes(killed, into):
     assert read_lines(written / "metrics.jsonl")[-1]["step"] == 4
 
 
-@pytest.mark.parametrize(("release", "images"), [(FOURTH, "none"), (FIFTH, "all"), (SIXTH, "auto")])
+@pytest.mark.parametrize(
+    ("release", "images"), [(FOURTH, "none"), (FIFTH, "all"), (SIXTH, "auto"), (SEVENTH, "auto")]
+)
 def test_a_download_is_upgraded(tmp_path, release, images):
     unpack_mirror(tmp_path, release)
     InProcessWorkspace(tmp_path, release).output("download", "mirror", "run")
