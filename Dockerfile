@@ -8,7 +8,6 @@
 # The CUDA version of the locked torch. SGLang compiles kernels when it starts, so it needs `devel`.
 FROM nvidia/cuda:13.2.2-devel-ubuntu24.04
 
-# bubblewrap: the sandbox of the reward `code`.
 # g++, python3-dev: SGLang and Triton compile code at run time.
 # ibverbs-providers, libibmad5, librdmacm1t64: RDMA for NCCL and UCX.
 # libnuma1: SGLang binds its ranks to NUMA nodes.
@@ -17,7 +16,7 @@ FROM nvidia/cuda:13.2.2-devel-ubuntu24.04
 # hadolint ignore=DL3008
 RUN apt-get update \
     && DEBIAN_FRONTEND=noninteractive apt-get install -y --no-install-recommends \
-        bubblewrap ca-certificates g++ ibverbs-providers libibmad5 libnuma1 librdmacm1t64 \
+        ca-certificates g++ ibverbs-providers libibmad5 libnuma1 librdmacm1t64 \
         python3-dev python3-venv wget \
     && rm -rf /var/lib/apt/lists/* \
     && python3 -m venv /opt/venv

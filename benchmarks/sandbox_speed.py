@@ -5,7 +5,7 @@
 Both sides run one program at a time. The plain side starts this Python once for a function with its
 assert statements, and once for each of a script's ten inputs. The bare side also leaves out
 `site`, and so cannot import installed packages.
-Aim: the reward costs at most 1.5 times as much as the plain side.
+Aim: the reward costs at most as much as the plain side.
 """
 
 from __future__ import annotations
@@ -83,7 +83,7 @@ def main() -> int:
         rates = {side: 1 / fmean(each[side] for each in trials) for side in sides}
         print(f"{task}: " + ", ".join(f"{side} {rate:.1f}/s" for side, rate in rates.items()))
         figures[task] = {"programs_per_s": rates, "trials": trials}
-        aims[f"{task}_over_plain"] = Aim.mean([t["sandbox"] / t["plain"] for t in trials], 1.5)
+        aims[f"{task}_over_plain"] = Aim.mean([t["sandbox"] / t["plain"] for t in trials], 1.0)
     return finish("sandbox_speed", figures, aims, verify=args.verify, out=args.out)
 
 

@@ -25,6 +25,7 @@ __all__ = [
     "LossFunction",
     "Message",
     "PluginContext",
+    "ProgramResult",
     "Prompt",
     "Response",
     "Reward",
@@ -35,6 +36,7 @@ __all__ = [
     "preview",
     "read_events",
     "run",
+    "run_python",
     "warn",
 ]
 
@@ -56,6 +58,7 @@ _MODULES = {
         "Reward",
     ),
     "task.rewards.judge": ("Judge", "JudgeError"),
+    "task.rewards.programs.sandbox": ("ProgramResult", "run_python"),
 }
 """The public names that each submodule defines. `__getattr__` imports them from there."""
 
@@ -79,6 +82,7 @@ if TYPE_CHECKING:
         Reward,
     )
     from torchtitan_rl_ft.task.rewards.judge import Judge, JudgeError
+    from torchtitan_rl_ft.task.rewards.programs.sandbox import ProgramResult, run_python
 else:
     # Type checkers must not see `__getattr__`, or they would accept any misspelled name.
     def __getattr__(name: str) -> object:

@@ -126,6 +126,7 @@ EFFECTS = {
     "rl.reward_weights": Effect(samples, [2.0]),
     "rl.code_time_s": Effect(programs, 0.1, CODE),
     "rl.code_memory_mb": Effect(programs, 200, CODE),
+    "rl.code_fraction": Effect(programs, True, CODE),
     "rl.filter": Effect(samples, "key_effects:keep_odd"),
     "rl.dynamic_sampling": Effect(samples, True),
     "rl.judge_by": Effect(

@@ -1,9 +1,9 @@
 """A real job with the reward `code`. Each token of its tiny model is a whole program."""
 
 import json
-import shutil
 
 import pytest
+from code_sandbox import needs_sandbox
 from data_files import jsonl, write
 from job_run import Job
 
@@ -12,7 +12,7 @@ from torchtitan_rl_ft.models.tiny import make_tiny_model
 pytestmark = [
     pytest.mark.extended,
     pytest.mark.timeout(480),
-    pytest.mark.skipif(not shutil.which("bwrap"), reason="needs bubblewrap"),
+    needs_sandbox,
 ]
 
 JOB = """
@@ -44,11 +44,12 @@ TESTS = [
     {"test_list": ["assert f(1) == 2", "assert f(2) == 4"]},
     {"test": "def check(g):\n    assert g(1) == 2", "entry_point": "f"},
     {"input_output": json.dumps({"inputs": ["1", ["2"]], "outputs": ["2", ["4"]]})},
+    {"test": "from solution import f\ndef test_f():\n    assert f(3) == 6"},
     {"input_output": json.dumps({"inputs": [[1]], "outputs": [[2]], "fn_name": "f"})},
 ]
 
 
-def test_a_model_learns_to_write_the_right_program(tmp_path):
+def test_a_model_learns_to_write_the_right_program_through_a_kill(tmp_path):
     path = make_tiny_model(tmp_path / "model", 0) / "tokenizer.json"
     tokenizer = json.loads(path.read_text())
     vocabulary = tokenizer["model"]["vocab"]
@@ -59,7 +60,9 @@ def test_a_model_learns_to_write_the_right_program(tmp_path):
     write(tmp_path / "code.jsonl", jsonl(*rows))
     with Job(tmp_path / "run") as job:
         job.config = str(write(tmp_path / "job.toml", JOB))
-        assert job.start().end() == 0, job.story()
+        job.start().wait_step(1)
+        job.strike("rollout")
+        assert job.end() == 0 and job.attempts("rollout") == 2, job.story()
     metrics = job.metrics()
     assert all(line["rewards/code/failed"] == line["reward/missing"] == 0 for line in metrics)
     assert 0 < metrics[0]["reward/mean"] < metrics[-1]["reward/mean"] - 0.2

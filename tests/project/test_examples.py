@@ -2,10 +2,10 @@
 the cluster tests."""
 
 import re
-import shutil
 from pathlib import Path
 
 import pytest
+from code_sandbox import HAS_SANDBOX, NO_SANDBOX
 
 from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.job.preflight.checks import check
@@ -23,8 +23,8 @@ def test_the_job_is_valid_and_described(file, tmp_path, monkeypatch):
         (models := Path("outputs/distillation_models")).mkdir(parents=True)
         for name in ("teacher", "judge"):
             make_tiny_model(models / name, 0)
-    if file.parent.name == "mixture" and not shutil.which("bwrap"):
-        pytest.skip("needs bubblewrap")
+    if file.parent.name == "mixture" and not HAS_SANDBOX:
+        pytest.skip(NO_SANDBOX)
     report = check(resolve(["--job.config_file", str(file)]))
     assert report.problems + report.warnings == []
     readme = file.with_name("README.md").read_text()

@@ -8,11 +8,11 @@ begins with `# Needs` takes GPUs or a cluster, and is not run.
 from __future__ import annotations
 
 import re
-import shutil
 from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
+from code_sandbox import HAS_SANDBOX, NO_SANDBOX
 from installed_wheel import build_wheel, install_wheel
 from job_run import Job
 from job_warnings import warnings_of
@@ -70,8 +70,8 @@ def follow(page: Path, programs: Path, run_folder: Path) -> str:
     warn. `run_folder` is the page's `outputs/NAME`, below an empty folder."""
     if "smollm2" in page.read_text().lower():
         require_smollm2()
-    if "bubblewrap" in page.read_text() and not shutil.which("bwrap"):
-        pytest.skip("needs bubblewrap")
+    if "rewards.md#code" in page.read_text() and not HAS_SANDBOX:
+        pytest.skip(NO_SANDBOX)
     run_folder.parent.mkdir(parents=True)
     with Job(run_folder) as job:
         job.env |= {"PATH": f"{programs}:{job.env['PATH']}", "PYTHONPATH": ""}

@@ -323,12 +323,12 @@ def starts(folder, keys):
 
 
 def programs(folder, keys):
-    """The rewards of a slow and of a large program, which both pass their test."""
+    """The rewards of a slow, a large and a half right program."""
     prepare_model(job := job_of(folder, keys))
     context = PluginContext(0, load_codec(job, model_folder(job)).tokenizer, model_folder(job))
-    sources = "import time; time.sleep(3)", "large = bytes(400 << 20)"
-    responses = [Response(f"```python\n{s}\nf = lambda: 1\n```", [1], "stop") for s in sources]
-    prompt = Prompt("Write f.", columns={"test_list": ["assert f() == 1"]})
+    sources = "import time; time.sleep(3)", "large = bytes(400 << 20)", "f = abs"
+    responses = [Response(f"```python\nf = lambda x: 1\n{s}\n```", [1], "stop") for s in sources]
+    prompt = Prompt("Write f.", columns={"test_list": ["assert f(1) == 1", "assert f(2) == 1"]})
 
     async def judge():
         rewards = await open_rewards(job, context, [].append)
@@ -338,5 +338,5 @@ def programs(folder, keys):
             await rewards.close()
 
     found = asyncio.run(judge())
-    assert set(found) <= {0, 1}
+    assert set(found) <= {0, 0.5, 1}
     return found

@@ -276,6 +276,10 @@ def _preview(args: argparse.Namespace, overrides: list[Override]) -> int:
     from torchtitan_rl_ft.job.preflight.start import Command, Start
 
     table.require(start := Start(resolved, Command.PREVIEW))
+    if args.good_rows is not None:
+        from torchtitan_rl_ft.cli.commands import good_rows
+
+        return good_rows.main(start.job, args)
     found = preview(start.job, args.response, start.warnings.add)
     caller.report(found=found)
     with ignore_broken_pipe():

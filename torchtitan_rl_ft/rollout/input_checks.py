@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, cast
 
 from torchtitan_rl_ft.base.storage.pause import patiently
 from torchtitan_rl_ft.config.derived.model_folder import model_errors
+from torchtitan_rl_ft.config.derived.plugin_spec import CODE
 from torchtitan_rl_ft.config.derived.set_rewards import reward_key, set_rewards
 from torchtitan_rl_ft.config.derived.start_state import holds_run
 from torchtitan_rl_ft.config.errors import ConfigError, near_miss
@@ -40,6 +41,8 @@ from torchtitan_rl_ft.task.plugins.protocols import (
     Prompt,
     describe_prompt,
 )
+from torchtitan_rl_ft.task.rewards.programs.rows import try_sample
+from torchtitan_rl_ft.task.rewards.programs.trial import limits_of
 from torchtitan_rl_ft.task.rewards.weighted import WeightedRewards, open_rewards
 
 if TYPE_CHECKING:
@@ -234,7 +237,7 @@ class Inputs:
         """Make the reference check. Raises WrongReward."""
         from torchtitan_rl_ft.task.data.opening import of_set  # slow to import
 
-        problems = []
+        problems = await asyncio.to_thread(self._check_code_rows, warn)
         for name, view in self.by_set.items():
             if not view._checks_reward:
                 continue
@@ -254,6 +257,22 @@ class Inputs:
         if any(view._checks_reward for view in self.by_set.values()):
             async with self.rewards(self.resolved, logger.info) as rewards:
                 await self.check_reward(rewards, warn)
+        elif problems := await asyncio.to_thread(self._check_code_rows, warn):
+            raise WrongReward(problems)
+
+    def _check_code_rows(self, warn: Warn) -> list[str]:
+        """Warn of sampled rows that cannot teach. It is a problem if no row of a set can."""
+        from torchtitan_rl_ft.task.data.opening import of_set  # slow to import
+
+        config, problems = self.resolved.sections, []
+        for name, view in self.by_set.items() if config.rl.check_reward else ():
+            if CODE in set_rewards(config)[name].specs:
+                sample = try_sample(view.prompts(CANDIDATE_ROWS), limits_of(config.rl), LIMIT_S)
+                if sample.is_hopeless and not self.continues:
+                    problems.append(of_set(name, f"{sample.describe()}. {OVERRULE}"))
+                elif sample.problems:
+                    warn(of_set(name, sample.describe()))
+        return problems
 
     @property
     def _checks_reward(self) -> bool:

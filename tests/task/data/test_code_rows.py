@@ -1,7 +1,10 @@
-"""Data for the `code` reward, in the layouts of MBPP, HumanEval and APPS."""
+"""Data for the `code` reward, in the layouts of public data sets."""
 
+import base64
 import csv
 import json
+import pickle
+import zlib
 
 import pytest
 from data_files import jsonl, sums, write
@@ -10,7 +13,7 @@ from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.sections import RLSection
 from torchtitan_rl_ft.config.sections.data import DataSection, TrainSet
 from torchtitan_rl_ft.models.tiny import tiny_tokenizer
-from torchtitan_rl_ft.task.data.code_tests import read_tests
+from torchtitan_rl_ft.task.data.code_tests import read_solutions, read_tests
 from torchtitan_rl_ft.task.data.prompt_source import DatasetSource
 from torchtitan_rl_ft.task.plugins.protocols import PluginContext
 
@@ -62,7 +65,7 @@ def test_a_list_of_tests_in_a_csv_file(source, tmp_path, as_text):
     with open(tmp_path / "a.csv", "w") as file:
         csv.writer(file).writerows([("text", "test_list"), ("Double.", as_text(ASSERTS))])
     prompt = source(path=file.name).row(0)
-    assert prompt.raw.endswith(ASSERTS[0]) and read_tests(prompt.columns).names == ["f"]
+    assert prompt.raw.endswith(ASSERTS[0]) and read_tests(prompt.columns).names == ("f",)
 
 
 @pytest.mark.parametrize(
@@ -77,16 +80,14 @@ def test_a_list_of_tests_in_a_csv_file(source, tmp_path, as_text):
         ({"input_output": {"inputs": [[[1]]], "outputs": ["1"]}}, "list of lines"),
         ({"input_output": {"inputs": ["1"], "outputs": [1], "fn_name": "f"}}, "list of arguments"),
         ({"tests": ["assert f(1"]}, "never closed"),
-        ({"tests": [{"input": "1", "output": "2"}]}, "expected Python code"),
+        ({"tests": [{"input": "1"}]}, "or a list of pairs"),
+        ({"tests": [1]}, "expected Python code"),
+        ({"tests": [{"input": "1", "output": "2", "testtype": "functional"}]}, "no 'func_name'"),
+        ({"private_test_cases": "AAAA"}, "neither JSON nor compressed"),
         ({"tests": ["f(1) == 2"]}, "any program passes"),
-        ({"test": "def test_f():\n    assert f(1) == 2"}, "any program passes"),
-        ({"tests": "assert f(1) == Node(1)"}, "a constant passes"),
-        ({"tests": "assert set(sum(1)) == set([1])"}, "any of the built-in set, sum"),
-        ({"tests": "try: assert f(1)\nexcept Own: pass"}, "catch the program's Own"),
         ({"tests": "assert True"}, "no function of the program"),
-        ({"test": "assert f(1)", "entry_point": "f"}, "must define check"),
         ({"test": "def check(g): pass", "entry_point": "f"}, "any program passes"),
-        ({"test": HUMANEVAL["test"], "entry_point": "A().f"}, "not the name of a function"),
+        ({"test": HUMANEVAL["test"], "entry_point": "a b"}, "not the name of a function"),
     ],
 )
 def test_a_row_without_usable_tests_is_refused(source, tests, words):
@@ -110,3 +111,77 @@ def test_only_the_sets_with_the_reward_need_tests(source, tmp_path):
     assert [p.answer is None for p in mixture.training_prompts()] == [True, False, False, False]
     with pytest.raises(ConfigError, match=r"data set sums: .*no tests"):
         source(sets=[code, TrainSet(name="sums", path=plain)])
+
+
+def pairs(*numbers, **more):
+    return [{"input": f"{n}\n", "output": f"{2 * n}\n"} | more for n in numbers]
+
+
+def packed(value):
+    return base64.b64encode(zlib.compress(pickle.dumps(json.dumps(value)))).decode()
+
+
+LISTS = {"inputs": ["1", "2"], "outputs": ["2", "4"]}
+PRINTED = [("1\n", "2\n"), ("2\n", "4\n")]
+RETURNED = [([1], [2]), ([2], [4])]
+LIVE = {
+    "question_title": "Twice",
+    "question_content": "Double.",
+    "starter_code": "",
+    "public_test_cases": json.dumps(pairs(1, testtype="stdin")),
+    "private_test_cases": packed(pairs(2, testtype="stdin")),
+    "metadata": "{}",
+}
+CONTEST = {
+    "name": "1_A. Twice",
+    "description": "Double.",
+    "public_tests": {"input": ["1"], "output": ["2"]},
+    "private_tests": {"input": [], "output": []},
+    "generated_tests": {"input": ["2"], "output": ["4"]},
+    "solutions": {"language": [2, 3], "solution": ["int main() {}", "print(2)"]},
+    "input_file": "",
+}
+
+
+def verl(tests):
+    return {
+        "prompt": "Double.",
+        "reward_model": {"style": "rule", "ground_truth": json.dumps(tests)},
+    }
+
+
+@pytest.mark.parametrize(
+    ("row", "cases"),
+    [
+        ({"prompt": "Double.", "tests": pairs(1, 2)}, PRINTED),
+        ({"prompt": "Double.", "test_cases": LISTS}, PRINTED),
+        ({"prompt": "Double."} | LISTS, PRINTED),
+        (LIVE, PRINTED),
+        (LIVE | {"metadata": '{"func_name": "f"}'}, RETURNED),
+        (CONTEST, PRINTED),
+        (verl(LISTS), PRINTED),
+        (verl(LISTS | {"fn_name": "f"}), RETURNED),
+        (verl(pairs(1, 2, testtype="functional", metadata={"func_name": "f"})), RETURNED),
+    ],
+)
+def test_the_layouts_of_inputs_and_outputs(source, row, cases):
+    prompt = source(row).row(0)
+    assert prompt.raw == "Double." and read_tests(prompt.columns).cases == cases
+
+
+def test_the_layouts_of_test_code(source):
+    kodcode = {
+        "question": "Double.",
+        "solution": "f = 1",
+        "test": "from solution import f\ndef test_f():\n    assert f(1) == 2",
+        "test_info": [{"function_declaration": "def f(x):"}],
+    }
+    assert source(kodcode).row(0).raw == "Double.\n\ndef f(x):"
+    for row in (kodcode, verl(ASSERTS), verl({"functional": ASSERTS[0]})):
+        assert read_tests(source(row).row(0).columns).names == ("f",)
+
+
+def test_the_solutions_of_a_row():
+    assert read_solutions(CONTEST) == ("solutions", ["print(2)"])
+    assert read_solutions(APPS | {"Code": "a"}) == ("Code", ["a"])
+    assert read_solutions(APPS | {"solutions": '["a", "b"]'}) == ("solutions", ["a", "b"])

@@ -1,6 +1,7 @@
 """What a program of the `code` reward can reach, and what happens if its sandbox fails."""
 
 import asyncio
+import contextlib
 import os
 import shutil
 import socket
@@ -12,9 +13,11 @@ from concurrent.futures import ThreadPoolExecutor
 
 import psutil
 import pytest
+from code_sandbox import needs_sandbox
 from rollout_parts import context
 from waiting import wait_for
 
+from torchtitan_rl_ft import run_python
 from torchtitan_rl_ft.base.host import oom_kills
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import resolve
@@ -23,55 +26,132 @@ from torchtitan_rl_ft.job.preflight.start import Command, Start
 from torchtitan_rl_ft.task.data.code_tests import Scripts
 from torchtitan_rl_ft.task.plugins.failures import always_waits
 from torchtitan_rl_ft.task.plugins.protocols import Prompt, Response
+from torchtitan_rl_ft.task.rewards.programs import confinement, sandbox
 from torchtitan_rl_ft.task.rewards.programs.outputs import same_output
 from torchtitan_rl_ft.task.rewards.programs.reward import passes
-from torchtitan_rl_ft.task.rewards.programs.runner import MAX_TASKS
-from torchtitan_rl_ft.task.rewards.programs.sandbox import Limits, SandboxFailed, open_sandbox
+from torchtitan_rl_ft.task.rewards.programs.runner import MAX_THREADS
+from torchtitan_rl_ft.task.rewards.programs.sandbox import Limits, SandboxFailed
 from torchtitan_rl_ft.task.rewards.programs.trial import call_timeout_s
 from torchtitan_rl_ft.task.rewards.weighted import open_rewards
 
-pytestmark = pytest.mark.skipif(not shutil.which("bwrap"), reason="needs bubblewrap")
+pytestmark = needs_sandbox
 
 LIMITS = Limits(10, 256, True)
 ONE = Scripts([("", "1")])
 
 
-def output(source, limits=LIMITS):
-    with open_sandbox(limits) as sandbox:
-        return sandbox.output_of(source, "").strip()
+@pytest.fixture(params=["Landlock", "its first ABI", "bubblewrap"])
+def each_sandbox(request, monkeypatch):
+    abi = confinement.landlock_abi()
+    if not (shutil.which("bwrap") if request.param == "bubblewrap" else abi):
+        pytest.skip(f"needs {request.param}")
+    abi = {"its first ABI": 1, "bubblewrap": 0}.get(request.param, abi)
+    monkeypatch.setattr(sandbox, "landlock_abi", lambda: abi)
 
 
-def works(statement, limits=LIMITS):
+def works(statement, memory_mb=256, **options):
     source = f"import os, socket\ntry: {statement}\nexcept (OSError, MemoryError): print('no')"
-    return output(source, limits) != "no"
+    result = run_python(source, memory_mb=memory_mb, **options)
+    assert not result.stderr
+    return result.exit_code == 0 and result.stdout != "no\n"
 
 
-def test_files_and_servers_are_out_of_reach(tmp_path):
+def test_the_result_of_a_script():
+    result = run_python("print(input())\n1 / 0", "é")
+    assert (result.stdout, result.exit_code, result.exceeded) == ("é\n", 1, "")
+    assert "line 2" in result.stderr and "harness" not in result.stderr
+    assert run_python("while True: pass", time_s=0.1).exceeded == "time"
+    assert run_python("print(' ' * (65 << 20))").exceeded == "output"
+    with pytest.raises(ValueError, match="must be positive"):
+        run_python("", time_s=0)
+
+
+def test_files_are_out_of_reach(tmp_path, each_sandbox):
     (secret := tmp_path / "secret").write_text("1")
-    with socket.create_server(("127.0.0.1", 0)) as server:
-        for statement in (f"open('{secret}')", f"socket.create_connection({server.getsockname()})"):
-            assert not works(statement) and works(statement, Limits(10, 256, False))
+    before = secret.stat()
+    for statement in (
+        "open(p)",
+        "open(p, 'a')",
+        "open(p + '2', 'w')",
+        "os.listdir(os.path.dirname(p))",
+        "os.remove(p)",
+        "os.rename(p, 'own')",
+        "os.link(p, 'own')",
+        "os.symlink(p, 'own'); open('own')",
+        "os.truncate(p, 0)",
+        "os.open(p, os.O_ACCMODE | os.O_TRUNC)",
+        "os.chown(p, -1, os.getgid())",
+        "os.setxattr(p, 'user.a', b'')",
+    ):
+        assert not works(f"p = '{secret}'; {statement}"), statement
+    works(f"os.chmod('{secret}', 0); os.utime('{secret}', (0, 0))")
+    assert secret.stat() == before and secret.stat().st_ctime_ns == before.st_ctime_ns
+    assert works(f"open('{secret}')", sandbox=False)
 
 
-def test_variables_are_out_of_reach(monkeypatch):
+def test_a_library_can_be_read_but_not_emptied(tmp_path, monkeypatch, each_sandbox):
+    (library := tmp_path / "library").write_text("1")
+    readable = [*sandbox._readable(), str(library)]
+    monkeypatch.setattr(sandbox, "_readable", lambda: readable)
+    sandbox.close_idle()
+    try:
+        assert works(f"open('{library}')") and not works(f"open('{library}', 'a')")
+        assert not works(f"os.open('{library}', os.O_RDONLY | os.O_TRUNC)")
+    finally:
+        sandbox.close_idle()
+    assert library.read_text() == "1"
+
+
+@pytest.mark.parametrize("sandboxed", [True, False])
+def test_servers_and_processes_are_out_of_reach(sandboxed):
+    with (
+        socket.create_server(("127.0.0.1", 0)) as server,
+        subprocess.Popen(["cat"], stdin=subprocess.PIPE) as other,
+    ):
+        for statement in (
+            f"socket.create_connection({server.getsockname()})",
+            "socket.socketpair(type=socket.SOCK_DGRAM)",
+            f"os.kill({other.pid}, 9)",
+            f"import fcntl; fcntl.fcntl(os.pipe()[0], fcntl.F_SETOWN, {other.pid})",
+            "os.fork() or os._exit(0)",
+        ):
+            assert not works(statement, sandbox=sandboxed), statement
+        assert other.poll() is None
+
+
+def test_variables_are_out_of_reach(monkeypatch, each_sandbox):
     monkeypatch.setenv("A_TEST_SECRET", "1")
-    assert "SECRET" not in output("import os; print(os.environ, open('/proc/self/environ').read())")
+    sandbox.close_idle()
+    assert "SECRET" not in run_python("import os; print(os.environ)").stdout
+    for name in ("environ", "mem", "fd/2"):
+        assert not works(f"open(f'/proc/{{os.getppid()}}/{name}')")
 
 
-def test_only_small_temporary_folders_are_writable():
-    source = "import os, sys; print([p for p in (*sys.path, '/', '/dev', '.') if os.access(p, 2)])"
-    assert output(source) == "['.']"
+def test_each_run_has_a_small_folder_of_its_own(each_sandbox):
     assert works("open('left', 'w')") and not works("open('left')")
-    assert not works("[open(f'{i}', 'wb').write(bytes(30 << 20)) for i in range(3)]")
+    fill = "import os, time\nkept = []\nfor i in range({}):\n kept += [open(f'{{i}}', 'wb')]\n"
+    fill += " kept[-1].truncate(30 << 20)\n {}\ntime.sleep({})"
+    assert run_python(fill.format(2, "", 0.1)).exit_code == 0
+    for removal in ("", "os.remove(f'{i}')"):
+        assert run_python(fill.format(3, removal, 60), time_s=60).exceeded == "files"
+
+
+@pytest.mark.extended
+def test_no_folder_is_left():
+    source = "import os\nprint(os.getcwd())\nfor _ in range(1500): os.mkdir('a'); os.chdir('a')"
+    folder = run_python(source.replace("())", "(), flush=True)")).stdout.strip()
+    assert folder and not os.path.exists(folder)
 
 
 def test_memory_is_limited():
     assert works("bytes(100 << 20)") and not works("bytes(300 << 20)")
+    assert run_python("import numpy; bytes(9 << 20)", memory_mb=1).exit_code
 
 
-def test_empty_files_count_as_memory():
-    source = "import os, time\nfor i in range({}): os.mknod(str(i))\ntime.sleep(1)\nprint(1)"
-    assert [passes(source.format(n), ONE, Limits(10, 64, True)) for n in (9, 66_000)] == [1, 0]
+@pytest.mark.extended
+def test_empty_files_count():
+    source = "import time\nfor i in range(17_000): open(str(i), 'w').close()\ntime.sleep(60)"
+    assert run_python(source, time_s=60).exceeded == "files"
 
 
 def test_a_flood_of_words_takes_little_of_the_hosts_memory():
@@ -87,13 +167,13 @@ def test_a_flood_of_words_takes_little_of_the_hosts_memory():
 @pytest.mark.parametrize(
     "statement",
     [
-        "os.fork() or os._exit(0)",
+        "os.execv('/bin/true', ['true'])",
         "import subprocess; subprocess.run('true')",
         "import mmap; mmap.mmap(-1, 4096)",
         "import ctypes; os.close(ctypes.CDLL(None).memfd_create(b'a', 0))",
         "import ctypes; os.stat('.' * (ctypes.CDLL(None).shmget(0, 4096, 0o600) >= 0))",
         "import ctypes; os.stat('.' * (ctypes.CDLL(None).unshare(0x10000000) == 0))",
-        "import resource; resource.prlimit(os.getppid(), resource.RLIMIT_NOFILE, (0, 0))",
+        "import resource; resource.prlimit(os.getppid(), resource.RLIMIT_NOFILE)",
         "os.nice(1)",
         "open('/proc/self/autogroup', 'w')",
     ],
@@ -104,27 +184,26 @@ def test_a_program_cannot_get_around_its_limits(statement):
 
 def test_what_programs_usually_do_still_works():
     assert works("import resource; resource.setrlimit(resource.RLIMIT_STACK, (1 << 24, 1 << 24))")
-    assert works("import asyncio; asyncio.run(asyncio.to_thread(int))", Limits(10, 2048, True))
+    assert works("import asyncio; asyncio.run(asyncio.to_thread(int))", 2048)
+    assert works("import shutil; open('a', 'w'); shutil.copy2('a', 'b')")
+    assert works(
+        "import tempfile; tempfile.TemporaryFile(); tempfile.TemporaryDirectory().cleanup()"
+    )
+    assert works("import signal; signal.signal(14, print); signal.raise_signal(14)")
 
 
 THREADS = """
 import _thread, time
 _thread.stack_size(1 << 16)
-try:
-    for count in range(50):
-        _thread.start_new_thread(time.sleep, (30,))
-except RuntimeError:
-    pass
-print(count)
+for _ in range({}):
+    _thread.start_new_thread(time.sleep, (60,))
+time.sleep({})
 """
 
 
-def test_each_sandbox_and_input_has_its_own_limit_on_threads():
-    with open_sandbox(LIMITS) as crowded:
-        crowded.ask("load", "", THREADS)
-        with open_sandbox(LIMITS) as other:
-            counts = [int(other.output_of(THREADS, "")) for _ in range(2)]
-    assert counts[0] == counts[1] and MAX_TASKS - 4 < counts[0] < MAX_TASKS
+def test_threads_are_limited():
+    assert run_python(THREADS.format(MAX_THREADS - 1, 0.1)).exit_code == 0
+    assert run_python(THREADS.format(MAX_THREADS, 60), time_s=60).exceeded == "threads"
 
 
 def test_all_inputs_together_have_a_limit():
@@ -154,18 +233,15 @@ def test_waiting_for_a_core_does_not_count():
 
 
 def sleeper():
-    """A program that leaves its session, and a function that finds it."""
+    """A program that sleeps, and a function that finds its process."""
     name = uuid.uuid4().hex
-    source = f"""
-import contextlib, os
-os.setsid()
-for fd in range(64):  # or the tests would see it end
-    with contextlib.suppress(OSError):
-        os.set_inheritable(fd, True)
-os.execv('/bin/sleep', ['{name}', '40'])"""
-    return source, lambda: [
-        p for p in psutil.Process().children(recursive=True) if name in _command(p)
-    ]
+
+    def is_it(process):
+        with contextlib.suppress(OSError, psutil.Error):
+            return os.path.exists(f"/proc/{process.pid}/cwd/{name}")
+
+    source = f"import time\nopen('{name}', 'w')\ntime.sleep(40)"
+    return source, lambda: list(filter(is_it, psutil.Process().children(recursive=True)))
 
 
 def _command(process):
@@ -198,8 +274,10 @@ def test_a_killed_sandbox_is_a_failed_call_without_a_penalty():
     with ThreadPoolExecutor() as pool:
         call = pool.submit(passes, source, ONE, LIMITS)
         wait_for(find)
+        folder = find()[0].cwd()
         find()[0].parent().kill()
         assert isinstance(call.exception(), SandboxFailed) and always_waits(call.exception())
+    assert not os.path.exists(folder)
 
 
 def test_a_host_without_memory_gives_no_verdict(monkeypatch):
@@ -236,16 +314,17 @@ async def test_a_host_without_a_sandbox(tmp_path, monkeypatch, bwrap):
         return [(f.ok, f.text) for f in row.findings(Start(resolve([*keys]), command))]
 
     assert found(Command.DOCTOR)[0][0] is True
+    monkeypatch.setattr(sandbox, "landlock_abi", lambda: 0)
     monkeypatch.setenv("PATH", str(tmp_path))
     if bwrap:
         (tmp_path / "bwrap").write_text(f"#!/bin/sh\n{bwrap}")
         (tmp_path / "bwrap").chmod(0o755)
     ((ok, text),) = found(Command.RUN, "--rl.reward=code")
     assert ok is False and ("no namespaces" if bwrap else "not installed") in text
-    assert "apt-get install bubblewrap" in text and "rl.code_sandbox = false" in text
+    assert "with Landlock enabled" in text and "rl.code_sandbox = false" in text
     assert found(Command.DOCTOR) == [(None, text)]
     assert (
         found(Command.RUN) == found(Command.RUN, "--rl.reward=code", "--rl.no-code-sandbox") == []
     )
-    with pytest.raises(ConfigError, match="apt-get install bubblewrap"):
+    with pytest.raises(ConfigError, match="with Landlock enabled"):
         await open_rewards(resolve(["--rl.reward=code"]), context(), pytest.fail)

@@ -177,6 +177,11 @@ def _setup_commands(commands: Any) -> None:
         metavar="TEXT",
         help="score TEXT against the first row; with an environment, repeat it for each reply",
     )
+    preview.add_argument(
+        "--good-rows",
+        metavar="DIR",
+        help="try all rows of the reward code, and write those that can teach to a new folder",
+    )
     _add_json(preview)
 
     check = _command(

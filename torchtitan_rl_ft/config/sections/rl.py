@@ -278,8 +278,11 @@ class RLSection:
     """MiB of memory that the reward code gives a program, including its threads' stacks."""
 
     code_sandbox: Annotated[bool, MUTABLE] = True
-    """Run the programs of the reward code in bubblewrap. false: the model's programs can use your
-    files and network, and can tamper with their tests."""
+    """Hide your files from the programs of the reward code. false: they can use your files, and
+    can tamper with their tests."""
+
+    code_fraction: Annotated[bool, SHAPES_SAMPLES, SHAPES_SCORES, _NO_CODE] = False
+    """The reward code gives the fraction of passed tests instead of 0 or 1."""
 
     reward_concurrency: Annotated[NonNegativeInt, MUTABLE] = 0
     """Maximum number of calls of each of your rewards that run at once. Calls of an async function

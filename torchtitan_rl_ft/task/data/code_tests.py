@@ -1,78 +1,168 @@
-"""Reads the tests of a row, for the `code` reward. The scan refuses a row if this fails."""
+"""Reads the tests and solutions of a row, for the `code` reward.
+
+The scan refuses a row if `read_tests` fails, so that is quick: code_steps.py does the rest.
+"""
 
 from __future__ import annotations
 
 import ast
+import base64
 import builtins
+import contextlib
+import functools
 import json
+import pickle
+import pickletools
 import re
+import symtable
 import sys
 import warnings
+import zlib
 from collections.abc import Iterator
+from dataclasses import dataclass
 from decimal import Decimal
-from types import CodeType
-from typing import Any, NamedTuple
+from keyword import iskeyword
+from typing import Any
 
 from torchtitan_rl_ft.task.data.columns import Row, blank, fold
 from torchtitan_rl_ft.task.data.records import BadRow, excerpt
 
-TEST_COLUMNS = ("input_output", "test_list", "tests", "test")
-"""The first one with a value holds the row's tests. Statements in `test` add to a list."""
+TEST_COLUMNS = (
+    *(("input_output",), ("test_list",), ("tests",), ("test",), ("test_code",), ("test_cases",)),
+    ("public_test_cases", "private_test_cases"),  # LiveCodeBench
+    ("public_tests", "private_tests", "generated_tests"),  # CodeContests
+    *(("reward_model",), ("ground_truth",), ("outputs",)),
+)
+"""The first group with a value holds the row's tests. Statements in `test` add to a list."""
 
-_READ = {*map(fold, TEST_COLUMNS), "entrypoint", "prompt", "testimports", "testsetupcode"}
+SOLUTION_COLUMNS = ("solutions", "canonical_solution", "solution", "code", "completion", "response")
+MAX_UNPACKED_BYTES = 1 << 30
+UNREADABLE = (SyntaxError, ValueError, RecursionError, MemoryError)
+
+_OTHERS = "entry_point prompt test_imports test_setup_code starter_code metadata fn_name inputs"
+_READ = {fold(name) for group in (*TEST_COLUMNS, _OTHERS.split()) for name in group}
 _DEFINITIONS = ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef
-_UNREADABLE = (SyntaxError, ValueError, RecursionError, MemoryError)
+_MODULES = {name: name for name in (*sys.stdlib_module_names, "numpy", "pytest")} | {"np": "numpy"}
+_VERDICT = re.compile(r"assert|raise|\.fail|exit\(")
+_CHECK = re.compile(r"^def check\(\s*\w+\s*(:[^,)]*)?(,[^,)]*=|,?\s*\))", re.M)
+_FROM_PROGRAM = re.compile(r"^\s*from solution import\s+(\([^)]*|.*)|\bsolution\.(\w+)", re.M)
+_PYTHON_3 = 3  # among the languages of CodeContests
 
 
-class Scripts(NamedTuple):
+@dataclass(frozen=True, eq=False, kw_only=True)
+class Tests:
+    names: tuple[str, ...] = ()
+    """What the tests take from the program."""
+
+    prelude: str = ""
+    """Runs before the program, in its module."""
+
+
+@dataclass(frozen=True, eq=False)
+class Scripts(Tests):
     cases: list[tuple[str, str]]
     """Each input, with the expected output."""
 
 
-class Calls(NamedTuple):
+@dataclass(frozen=True, eq=False)
+class Calls(Tests):
     name: str
     cases: list[tuple[list[Any], list[Any]]]
     """The arguments of each call, with the results that are right."""
 
 
-class Assertions(NamedTuple):
-    prelude: str
-    """Runs before the program, in its module."""
+@dataclass(frozen=True, eq=False)
+class Assertions(Tests):
+    source: str
+    entry_point: str
+    """The argument of the function `check`, if the tests have one."""
 
-    setup: CodeType
-    """Runs before the tests, in their module."""
+    modules: dict[str, str]
+    """The modules that the tests use without importing them, by their names there."""
 
-    code: CodeType
-    names: list[str]
-    """What the tests take from the program."""
-
-
-Tests = Scripts | Calls | Assertions
+    as_judges: bool
+    """Whether the program gets the imports of the judges, which starter code takes for granted."""
 
 
 def read_tests(row: Row) -> Tests:
     """Raises BadRow."""
+    return _read(_values(row))
+
+
+def cached_tests(row: Row) -> Tests:
+    """`read_tests`, with the same object for all responses to a row."""
+    return _read_pickled(pickle.dumps(_values(row)))
+
+
+def read_solutions(row: Row) -> tuple[str, list[str]]:
+    """The first column that may hold solutions, and its texts."""
+    columns = {fold(name): name for name in row}
+    for column in (columns[fold(name)] for name in SOLUTION_COLUMNS if fold(name) in columns):
+        value = _plain(row[column])
+        with contextlib.suppress(*UNREADABLE):
+            value = _parsed(value)
+        if isinstance(value, dict):
+            pairs = zip(value.get("language", ()), value.get("solution", ()), strict=False)
+            value = [text for language, text in pairs if language == _PYTHON_3]
+        items = value if isinstance(value, list) else [value]
+        if texts := [item for item in items if isinstance(item, str) and item.strip()]:
+            return column, texts
+    return "", []
+
+
+@functools.lru_cache(maxsize=8)
+def _read_pickled(values: bytes) -> Tests:
+    return _read(pickle.loads(values))
+
+
+def _values(row: Row) -> Row:
     values = {fold(name): _plain(value) for name, value in row.items() if fold(name) in _READ}
-    values = {name: value for name, value in values.items() if not blank(value) and value != []}
-    column = next((name for name in TEST_COLUMNS if fold(name) in values), None)
-    if column is None:
+    return {name: value for name, value in values.items() if not blank(value) and value != []}
+
+
+def _read(values: Row) -> Tests:
+    groups = ([name for name in group if fold(name) in values] for group in TEST_COLUMNS)
+    if not (columns := next(filter(None, groups), None)):
         raise BadRow(
-            "no tests: the reward code needs a value in 'test_list' or 'tests', in 'test' and "
-            "'entry_point', or in 'input_output'"
+            "no tests: the reward code needs a value in 'tests', 'test', 'test_list', "
+            "'input_output' or another of the columns in docs/reference/rewards.md#code"
         )
+    column = columns[0]
     try:
         with warnings.catch_warnings(action="ignore"):  # such as of "\d" in a test
-            value = _parsed(values[fold(column)])
-            if isinstance(value, dict) or column == "input_output":
-                return _cases(value)
-            if column == "test" and "entrypoint" in values:
-                return _check_function(_source(value), values["entrypoint"], values.get("prompt"))
+            found = [_content(name, values) for name in columns]
+            value = found[0]
+            has_cases = isinstance(value, list) and any(isinstance(v, dict) for v in value)
+            if has_cases or isinstance(value, dict) or column == "input_output" or found[1:]:
+                return _cases(found, values)
             before = (_parsed(values.get(name, "")) for name in ("testimports", "testsetupcode"))
             more = values.get("test") if column != "test" else None  # as in MBPP+
-            after = [more] if isinstance(more, str) and "assert" in more else []
-            return _statements("\n".join(map(_source, (*before, value, *after))))
-    except _UNREADABLE as e:
+            after = [more] if isinstance(more, str) and _VERDICT.search(more) else []
+            return _assertions("\n".join(map(_source, (*before, value, *after))), values)
+    except UNREADABLE as e:
         raise BadRow(f"the tests in '{column}' cannot be read: {e}") from None
+
+
+def _content(column: str, values: Row) -> Any:
+    """The column's tests, without what a data set has wrapped around them."""
+    value = _parsed(values[fold(column)])
+    if column == "outputs":
+        return {"inputs": _parsed(values.get("inputs")), "outputs": value}
+    if column == "private_test_cases" and isinstance(value, str):
+        return _parsed(_unpacked(value))
+    for key in ("ground_truth", "functional", "pytest"):  # verl, and Code-R1 within it
+        if isinstance(value, dict) and not blank(value.get(key)):
+            value = _parsed(value[key])
+    return value
+
+
+def _unpacked(text: str) -> str:
+    """LiveCodeBench compresses a pickled string. Loading a pickle could run code."""
+    try:
+        data = zlib.decompressobj().decompress(base64.b64decode(text), MAX_UNPACKED_BYTES)
+    except zlib.error as e:
+        raise ValueError(f"'private_test_cases' is neither JSON nor compressed: {e}") from None
+    return "".join(value for _, value, _ in pickletools.genops(data) if isinstance(value, str))
 
 
 def _plain(value: Any) -> Any:
@@ -92,7 +182,7 @@ def _parsed(value: Any) -> Any:
     except ValueError as e:
         try:
             return ast.literal_eval(value.strip())
-        except _UNREADABLE:
+        except UNREADABLE:
             raise ValueError(f"invalid JSON: {e}") from None
 
 
@@ -107,25 +197,73 @@ def _source(value: Any) -> str:
     return "\n".join(lines)
 
 
-def _cases(value: Any) -> Scripts | Calls:
-    fields = value if isinstance(value, dict) else {}
-    inputs, outputs, name = map(fields.get, ("inputs", "outputs", "fn_name"))
-    if not (isinstance(inputs, list) and isinstance(outputs, list)):
-        raise ValueError("expected an object with the lists 'inputs' and 'outputs'")
-    if not inputs or len(inputs) != len(outputs):
-        raise ValueError(f"there are {len(inputs)} inputs and {len(outputs)} outputs")
-    if blank(name):
+def _cases(found: list[Any], values: Row) -> Scripts | Calls:
+    inputs, outputs, holders = [], [], [values]
+    for table in (each for value in found for each in _tables(value)):
+        given, right = (
+            table.get("inputs", table.get("input")),
+            table.get("outputs", table.get("output")),
+        )
+        if not (isinstance(given, list) and isinstance(right, list)):
+            raise ValueError("expected the lists 'inputs' and 'outputs', or a list of pairs")
+        if len(given) != len(right):
+            raise ValueError(f"there are {len(given)} inputs and {len(right)} outputs")
+        inputs += given
+        outputs += right
+        holders.append(table)
+    if not inputs:
+        raise ValueError("there are 0 inputs and 0 outputs")
+    if blank(name := _function_name(holders)):
         cases = list(zip(map(_text, inputs), map(_text, outputs), strict=True))
         if all(blank(output) for _, output in cases):
             raise ValueError("all outputs are empty")
         return Scripts(cases)
-    if not all(isinstance(args, list) for args in inputs):
+    if not (isinstance(name, str) and name.isidentifier()):
+        raise ValueError(f"'fn_name' is {excerpt(name)}, which is not the name of a function")
+    if all(isinstance(each, str) for each in (*inputs, *outputs)):  # as in LiveCodeBench
+        inputs = [[_json(line) for line in each.strip().split("\n")] for each in inputs]
+        right = [[_json(each)] for each in outputs]
+    elif all(isinstance(args, list) for args in inputs):
+        # Some rows of APPS have each result in a list of its own, and nothing says which rows do.
+        may_be_wrapped = all(isinstance(each, list) and len(each) == 1 for each in outputs)
+        right = [[each, each[0]] if may_be_wrapped else [each] for each in outputs]
+        inputs = [list(map(_with_number_keys, args)) for args in inputs]
+    else:
         raise ValueError("with 'fn_name', each input must be a list of arguments")
-    # Some rows of APPS have each result in a list of its own, and nothing says which rows do.
-    may_be_wrapped = all(isinstance(each, list) and len(each) == 1 for each in outputs)
-    right = [[each, each[0]] if may_be_wrapped else [each] for each in outputs]
-    arguments = [list(map(_with_number_keys, args)) for args in inputs]
-    return Calls(_name(name, "fn_name"), list(zip(arguments, right, strict=True)))
+    return Calls(name, list(zip(inputs, right, strict=True)), names=(name, "Solution"))
+
+
+def _tables(value: Any) -> Iterator[dict[str, Any]]:
+    """Objects with lists of inputs and outputs. A list of pairs gives one for each pair."""
+    for item in value if isinstance(value, list) else [value]:
+        if not isinstance(item, dict):
+            yield {}
+        elif item is not value and {"input", "output"} <= item.keys():
+            yield item | {"inputs": [item["input"]], "outputs": [item["output"]]}
+        else:
+            yield item
+
+
+def _function_name(holders: list[dict[str, Any]]) -> Any:
+    """The name that the row or one of its tests gives, also in its `metadata`."""
+    for holder in reversed(holders):
+        more = None
+        with contextlib.suppress(*UNREADABLE):
+            more = _parsed(holder.get("metadata"))
+        for fields in (holder, more) if isinstance(more, dict) else (holder,):
+            for key in ("fn_name", "fnname", "func_name"):
+                if not blank(fields.get(key)):
+                    return fields[key]
+    if any(holder.get("testtype") == "functional" for holder in holders):
+        raise ValueError("they call a function, but 'metadata' has no 'func_name'")
+    return None
+
+
+def _json(text: str) -> Any:
+    try:
+        return json.loads(text, parse_int=_integer)
+    except ValueError:
+        raise ValueError(f"the argument or result {excerpt(text)} is not JSON") from None
 
 
 def _text(value: Any) -> str:
@@ -143,27 +281,48 @@ def _with_number_keys(value: Any) -> Any:
     return value
 
 
-def _name(value: Any, field: str) -> str:
-    if not (isinstance(value, str) and value.isidentifier()):
-        raise ValueError(f"'{field}' is {excerpt(value)}, which is not the name of a function")
-    return value
+def _assertions(source: str, values: Row) -> Assertions:
+    compile(source, "tests.py", "exec", dont_inherit=True)
+    used, bound = _global_names(source)
+    entry_point = values.get("entrypoint", "") if _CHECK.search(source) else ""
+    prelude = _prelude(values.get("prompt")) if "entrypoint" in values else ""
+    if not (isinstance(entry_point, str) and re.fullmatch(r"(\w+(\(\))?(\.\w+)?)?", entry_point)):
+        raise ValueError(
+            f"'entry_point' is {excerpt(entry_point)}, which is not the name of a function"
+        )
+    if not (_VERDICT.search(source) or (entry_point and source.count("(") > 1)):
+        raise ValueError("they assert nothing, so any program passes")
+    free = used - bound
+    modules = {n: _MODULES[n] for n in free & _MODULES.keys() if re.search(rf"\b{n}\.", source)}
+    names = free - modules.keys() - {"__name__", "__file__"}
+    imported = (
+        " ".join(map(" ".join, _FROM_PROGRAM.findall(source))) if "solution" in source else ""
+    )
+    names |= set(re.findall(r"\w+", re.sub(r"#.*|\bas\s+\w+", "", imported)))
+    names = names - vars(builtins).keys() or names  # MBPP also asks for a function `sum`
+    if entry_point:
+        compile(entry_point, "entry_point", "eval")
+        names = {re.split(r"\W", entry_point)[0]}
+    elif len(names) == 1 and _CHECK.search(source) and len(re.findall(r"\bcheck\b", source)) == 1:
+        (entry_point,) = names  # or nothing would call `check`
+    if not (names or "solution" in source):
+        raise ValueError("they use no function of the program")
+    as_judges = "startercode" in values
+    names = tuple(sorted(name for name in names if name.isidentifier() and not iskeyword(name)))
+    return Assertions(source, entry_point, modules, as_judges, names=names, prelude=prelude)
 
 
-def _check_function(source: str, entry_point: Any, prompt: Any) -> Assertions:
-    """HumanEval's tests, which may use the helper functions of the prompt."""
-    name, prelude = _name(entry_point, "entry_point"), _prelude(prompt)
-    if not any(
-        isinstance(n, ast.FunctionDef) and n.name == "check" for n in ast.parse(source).body
-    ):
-        raise ValueError("with 'entry_point', they must define check(candidate)")
-    if not any(isinstance(node, ast.Assert | ast.Call) for node in ast.walk(ast.parse(source))):
-        raise ValueError("check(candidate) does nothing, so any program passes")
-    # The alias is for an entry point that is itself named `check`.
-    tree = ast.parse(f"__candidate = {name}\n{source}\ncheck(__candidate)")
-    setup = _setup(prelude, tree)
-    names = _free_names(tree) - _bound_names(setup) - vars(builtins).keys()
-    _check_use(tree, names)
-    return Assertions(prelude, _compiled(setup), _compiled(tree), sorted({name, *names}))
+def _global_names(source: str) -> tuple[set[str], set[str]]:
+    """The global names that the code uses, and those that it binds."""
+    used, bound = set(), set()
+    tables = [top := symtable.symtable(source, "tests.py", "exec")]
+    for table in tables:
+        tables += table.get_children()
+        for symbol in table.get_symbols():
+            if table is top or symbol.is_global():
+                is_bound = symbol.is_assigned() or symbol.is_imported()
+                (bound if is_bound else used).add(symbol.get_name())
+    return used, bound
 
 
 def _prelude(prompt: Any) -> str:
@@ -172,82 +331,6 @@ def _prelude(prompt: Any) -> str:
         try:
             if any(isinstance(node, _DEFINITIONS) for node in ast.parse(prompt + body).body):
                 return prompt + body
-        except _UNREADABLE:
+        except UNREADABLE:
             continue
     return ""
-
-
-def _statements(source: str) -> Assertions:
-    tree = ast.parse(source)
-    if not any(isinstance(node, ast.Assert) for node in _executed(tree)):
-        raise ValueError("they have no assert statement outside a function, so any program passes")
-    setup = _setup("", tree)
-    free = _free_names(tree) - _bound_names(setup)
-    # A program must not replace `set` or `abs` in a test, but MBPP also asks for a function `sum`.
-    if not (names := sorted(free - vars(builtins).keys() or free)):
-        raise ValueError("they use no function of the program")
-    if len(names) > 1 and free <= vars(builtins).keys():
-        raise ValueError(f"the program's function could be any of the built-in {', '.join(names)}")
-    _check_use(tree, set(names))
-    return Assertions("", _compiled(setup), _compiled(tree), names)
-
-
-def _check_use(tests: ast.Module, names: set[str]) -> None:
-    """Raises ValueError if the use of the program's `names` would give wrong verdicts."""
-
-    def is_programs(node: ast.expr) -> bool:
-        return isinstance(node, ast.Call) and getattr(node.func, "id", "") in names
-
-    def has_no_expected_value(test: ast.expr) -> bool:
-        match test:
-            case ast.Compare(left, [ast.Eq()], [right]):
-                return is_programs(left) and is_programs(right)
-        return False
-
-    nodes = list(ast.walk(tests))
-    for kinds in (node.type for node in nodes if isinstance(node, ast.ExceptHandler)):
-        if kinds and (own := names & {getattr(node, "id", "") for node in ast.walk(kinds)}):
-            raise ValueError(f"they catch the program's {min(own)}; catch its built-in base class")
-    asserted = [node.test for node in nodes if isinstance(node, ast.Assert)]
-    if asserted and all(map(has_no_expected_value, asserted)):
-        raise ValueError("they only compare the program with itself, so a constant passes")
-
-
-def _setup(prelude: str, tests: ast.Module) -> ast.Module:
-    """Import the modules that the tests expect from the program, and seed `random`."""
-    owners = (node.value for node in ast.walk(tests) if isinstance(node, ast.Attribute))
-    used = {owner.id for owner in owners if isinstance(owner, ast.Name)} & _free_names(tests)
-    lines = [f"import {name}" for name in sorted(used & sys.stdlib_module_names)]
-    lines += [f"import numpy as {name}" for name in sorted(used & {"np", "numpy"})]
-    imported = {getattr(n, key, "") for n in ast.walk(tests) for key in ("module", "name")}
-    if "random" in used | imported or "random" in prelude:
-        lines.append("__import__('random').seed(0)")
-    return ast.parse("\n".join([prelude, *lines]))
-
-
-def _executed(node: ast.AST) -> Iterator[ast.AST]:
-    for child in ast.iter_child_nodes(node):
-        if not isinstance(child, _DEFINITIONS | ast.expr):
-            yield child
-            yield from _executed(child)
-
-
-def _free_names(tree: ast.Module) -> set[str]:
-    return {node.id for node in ast.walk(tree) if isinstance(node, ast.Name)} - _bound_names(tree)
-
-
-def _bound_names(tree: ast.Module) -> set[str]:
-    names = set()
-    for node in ast.walk(tree):
-        match node:
-            case ast.Name(name, ast.Store()) | ast.arg(name) | ast.ExceptHandler(_, str(name)):
-                names.add(name)
-            case ast.FunctionDef(name) | ast.AsyncFunctionDef(name) | ast.ClassDef(name):
-                names.add(name)
-            case ast.alias(name, alias):
-                names.add(alias or name.partition(".")[0])
-    return names
-
-
-def _compiled(tree: ast.Module) -> CodeType:
-    return compile(tree, "tests.py", "exec", dont_inherit=True, optimize=0)

@@ -45,8 +45,11 @@ ANSWER_COLUMNS = (
     *("golden_answers", "answer_key", "label", "target", "targets", "gold", "expected"),
     *("expected_output", "solution", "output", "response", "completion", "reference", "result"),
 )
-CODE_DETAILS = ("starter_code", "test_list.0")
-"""In APPS and MBPP, only these tell the model the name of the function that the tests call."""
+CODE_PROMPTS = ("question_content", "description")
+"""The prompts of LiveCodeBench and CodeContests, if none of PROMPT_COLUMNS exists."""
+
+CODE_DETAILS = ("starter_code", "test_list.0", "test_info.0.function_declaration")
+"""In APPS, MBPP and KodCode, only these tell the model the name of the function to write."""
 
 NO_COLUMN = "none"
 _FOR_ALL_FILES = (
@@ -288,7 +291,7 @@ def _prompt_layout(columns: Columns, sample: list[Row], options: ReadOptions) ->
     if not options.guess_columns:  # messages that end in a reply hold both prompt and answer
         answers = [c for c in answers if not any(_last_replies(Layout(c), sample))]
     taken = (*answers, *options.ignore_columns)
-    names = PROMPT_COLUMNS
+    names = PROMPT_COLUMNS + (CODE_PROMPTS if options.with_tests and not options.whole_rows else ())
     if options.whole_rows:  # an `input` of numbers is for the environment
         names = [n for n in names if n == "prompt" or _has_text(sample, columns.find(n))]
     if (prompt := columns.first(names, *taken, numbers=False)) or options.whole_rows:

@@ -240,7 +240,8 @@ def _pools(
     cores, parallel = len(os.sched_getaffinity(0)), replace(settings, concurrency=0, turn=None)
     if CODE in built_in:
         built_in.remove(CODE)
-        timeout_s, options = call_timeout_s(resolved), vars(limits_of(rl))
+        timeout_s = call_timeout_s(resolved)
+        options = vars(limits_of(rl)) | {"fraction": rl.code_fraction}
         workers = rl.reward_workers or cores
         yield [CODE], replace(parallel, workers=workers, timeout_s=timeout_s, options=options)
     if built_in:

@@ -22,6 +22,6 @@ def findings(start: Start) -> Iterator[Finding]:
     if problem := sandbox_problem(limits_of(sections.rl)):
         yield Finding("", False if is_needed else None, problem)
     elif is_doctor and sections.rl.code_sandbox:
-        yield fact("the reward code can run programs in bubblewrap")
+        yield fact("the reward code can run programs in its sandbox")
     elif is_doctor:
-        yield warning("the reward code runs programs without one (rl.code_sandbox)")
+        yield warning("the reward code lets programs use your files (rl.code_sandbox)")

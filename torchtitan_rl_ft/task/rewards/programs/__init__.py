@@ -1,10 +1,11 @@
 """The `code` reward, which runs a response's program against the tests of its row.
 
-    reward worker           a new sandbox for each program
-    reward.py, sandbox.py   runner.py                        a fork of the runner
-    limits the time,  <-->  runs the test code,  <------->   runs the program
-    compares outputs        as process 1          remote.py
+    reward worker                  a clean Python, reused       a fork of it for each run
+    blocks.py finds the program    runner.py limits time,       confinement.py closes it in
+    reward.py compares results     threads and files            harness.py runs the program
+                     `-- sandbox.py --^         `----- fork -----^
 
-No verdict depends on the program's process. That process gets inputs and returns plain values. It
-never holds a test or an expected output, and can neither signal nor inspect the runner.
+Expected outputs and values stay in the reward worker. The runner reads neither programs nor tests,
+so a fork inherits nothing from earlier runs. Tests that are more than a comparison with data run in
+the program's process, as they would in plain Python.
 """

@@ -4,31 +4,30 @@ from __future__ import annotations
 
 import math
 import re
+from decimal import MAX_EMAX, Decimal, localcontext
 from typing import Any
 
 TOLERANCE = 1e-6
+MIN_PLACES = 3
+"""A stored fraction counts as rounded to its last place, but to no fewer than APPS compares."""
 
-_LINE = re.compile(r"\S[^\n]*")
-_DECIMAL = re.compile(r"-?\d+\.\d+(?:[eE][-+]?\d+)?")
+_NUMBER = re.compile(r"[-+]?(?:(?:0|[1-9]\d*)(\.\d*)?|(\.\d+))([eE][-+]?\d{1,3})?", re.ASCII)
+"""Digits with a leading zero, such as the bits 0011, are text."""
 
 
 def same_output(printed: str, expected: str) -> bool:
-    """Compare the words of each line that has any. Only a decimal fraction has a tolerance."""
-    count = len(expected.split())
-    if len(printed.split(maxsplit=count)) != count:  # lists of a flood of words would take GBs
-        return False
-    ours, theirs = ([line.split() for line in _LINE.findall(text)] for text in (printed, expected))
-    return ours == theirs or (
-        list(map(len, ours)) == list(map(len, theirs))
-        and all(all(map(_same_word, a, b)) for a, b in zip(ours, theirs, strict=True))
-    )
+    """Compare the words, whatever the line breaks, and numbers as numbers."""
+    theirs = expected.split()
+    ours = printed.split(maxsplit=len(theirs))  # a list of a flood of words would take GBs
+    return ours == theirs or (len(ours) == len(theirs) and all(map(_same_word, ours, theirs)))
 
 
 def same_value(value: Any, expected: Any) -> bool:
-    """Compare JSON values. Only an expected float has a tolerance."""
-    if isinstance(value, list) and isinstance(expected, list):
+    """Compare a result with stored JSON. Only an expected float has a tolerance."""
+    if isinstance(value, list | tuple) and isinstance(expected, list):
         return len(value) == len(expected) and all(map(same_value, value, expected))
     if isinstance(value, dict) and isinstance(expected, dict):
+        value, expected = ({str(k): v for k, v in d.items()} for d in (value, expected))
         return value.keys() == expected.keys() and all(
             same_value(value[key], expected[key]) for key in value
         )
@@ -38,7 +37,16 @@ def same_value(value: Any, expected: Any) -> bool:
 
 
 def _same_word(word: str, expected: str) -> bool:
-    return word == expected or bool(_DECIMAL.fullmatch(expected) and _is_close(word, expected))
+    if word == expected:
+        return True
+    if not ((stored := _NUMBER.fullmatch(expected)) and _NUMBER.fullmatch(word)):
+        return False
+    with localcontext(Emax=MAX_EMAX):
+        error = abs(Decimal(word) - Decimal(expected))
+    if not (stored[1] or stored[2]):
+        return error <= TOLERANCE
+    places = max(MIN_PLACES, -int(Decimal(expected).as_tuple().exponent))
+    return error <= Decimal(5).scaleb(-places - 1) or _is_close(word, expected)
 
 
 def _is_close(value: str | float, expected: str | float) -> bool:

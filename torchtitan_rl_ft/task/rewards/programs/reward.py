@@ -1,83 +1,107 @@
-"""Finds the program in a response, and runs the row's tests on it."""
+"""Runs a row's tests on the program of a response, and compares the results."""
 
 from __future__ import annotations
 
-import re
+import builtins
+import functools
+import marshal
+import operator
+import secrets
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
-from torchtitan_rl_ft.base.host import oom_kills
-from torchtitan_rl_ft.task.data.code_tests import Assertions, Calls, Scripts, Tests, read_tests
+from torchtitan_rl_ft.task.data.code_steps import steps_of
+from torchtitan_rl_ft.task.data.code_tests import Assertions, Calls, Scripts, Tests, cached_tests
 from torchtitan_rl_ft.task.plugins.protocols import Prompt, Response
 from torchtitan_rl_ft.task.rewards.answers import after_thinking
+from torchtitan_rl_ft.task.rewards.programs.blocks import find_program
+from torchtitan_rl_ft.task.rewards.programs.harness import END, FAILED, PASSED
 from torchtitan_rl_ft.task.rewards.programs.outputs import same_output, same_value
-from torchtitan_rl_ft.task.rewards.programs.sandbox import (
-    Limits,
-    ProgramFailed,
-    Sandbox,
-    SandboxFailed,
-    open_sandbox,
-)
-
-_OPENING = re.compile(r"(?:( *)|[^`]*)(`{3,})[ \t]*([^`\s]*)[^`]*")
-_USUAL_IMPORTS = """
-from typing import *
-import bisect, collections, functools, heapq, itertools, math, re, string, sys
-from collections import ChainMap, Counter, OrderedDict, defaultdict, deque
-from functools import lru_cache
-from heapq import *
-from itertools import accumulate, combinations, permutations, product
-from math import ceil, cos, exp, fabs, floor, gcd, log, log2, sin, sqrt, tan
-"""
-"""The starter code and the solutions of APPS's functions use these without importing them."""
+from torchtitan_rl_ft.task.rewards.programs.sandbox import Limits, run
+from torchtitan_rl_ft.task.rewards.programs.values import decode
 
 
-def code(prompt: Prompt, response: Response, **limits: Any) -> float:
-    """1 if the response's last Python block passes all tests of the row, otherwise 0.
+def code(prompt: Prompt, response: Response, fraction: bool = False, **limits: Any) -> float | None:
+    """1 if the response's program passes all tests of the row, otherwise 0.
 
-    `limits` has the fields of `Limits`. Raises BadRow and SandboxFailed.
+    With `fraction`, the share of the tests that it passes. None if the row's tests accept a program
+    that does nothing. `limits` has the fields of `Limits`. Raises BadRow and SandboxFailed.
     """
-    tests = read_tests(prompt.columns)
-    source = last_block(after_thinking(response.open_thought + response.text, prompt.text))
-    return float(bool(source.strip()) and passes(source, tests, Limits(**limits)))
-
-
-def last_block(text: str) -> str:
-    """The last closed block that is marked as Python, or else the last one without a language."""
-    blocks: dict[str, str] = {}
-    opening, lines = None, []
-    for line in text.replace("\r\n", "\n").split("\n"):
-        if not opening:
-            opening, lines = _OPENING.fullmatch(line), []
-            continue
-        indent, fence, language = opening.groups("")
-        if line.strip().startswith(fence) and not line.strip().strip("`"):
-            is_python = language.lower() in ("python", "python3", "py")
-            blocks["python" if is_python else language], opening = "".join(lines), None
-        else:
-            lines.append(line.removeprefix(indent) + "\n")
-    return blocks.get("python", blocks.get("", ""))
+    tests, within = cached_tests(prompt.columns), Limits(**limits)
+    if needs_no_program(tests, within):
+        return None
+    text = after_thinking(response.open_thought + response.text, prompt.text)
+    ended = bool(text.strip()) and response.finish_reason == "stop"
+    if not (source := find_program(text, tests.names, tests.prelude, prompt.text, ended)):
+        return 0.0
+    if not fraction:
+        return float(passes(source, tests, within))
+    verdicts = list(_verdicts(source, tests, within, goes_on=True))
+    return sum(verdicts) / len(verdicts)
 
 
 def passes(source: str, tests: Tests, limits: Limits) -> bool:
     """Raises SandboxFailed."""
-    kills = oom_kills.count()
-    try:
-        with open_sandbox(limits) as sandbox:
-            return _passes(sandbox, source, tests)
-    except ProgramFailed:
-        if oom_kills.count() != kills:
-            raise SandboxFailed("the host ran out of memory while the program ran") from None
-        return False
+    return all(_verdicts(source, tests, limits, goes_on=False))
 
 
-def _passes(sandbox: Sandbox, source: str, tests: Tests) -> bool:
+@functools.lru_cache(maxsize=8)
+def needs_no_program(tests: Tests, limits: Limits) -> bool:
+    """Whether a program passes that is empty, or whose functions are. Raises SandboxFailed."""
+    if isinstance(tests, Scripts):
+        return not any(output.strip() for _, output in tests.cases)
+    stubs = "".join(f"def {name}(*args, **keywords): pass\n" for name in tests.names)
+    if "Solution" in tests.names:
+        stubs += "class Solution:\n    __getattr__ = lambda *_: lambda *args, **keywords: None\n"
+    has_default = tests.prelude or not vars(builtins).keys().isdisjoint(tests.names)
+    return passes(stubs, tests, limits) or bool(has_default and passes("", tests, limits))
+
+
+def _verdicts(source: str, tests: Tests, limits: Limits, goes_on: bool) -> Iterator[bool]:
+    """One for each test, and at least one. Unless it `goes_on`, a failure fails all later tests."""
+    job = {"source": source, "prelude": tests.prelude, "seeded": True, "goes_on": goes_on}
     match tests:
-        case Scripts(cases):
-            return all(same_output(sandbox.output_of(source, given), out) for given, out in cases)
-        case Calls(name, cases):
-            sandbox.ask("load", _USUAL_IMPORTS, source)
-            results = ((sandbox.ask("call", name, args)[0], right) for args, right in cases)
-            return all(any(same_value(value, each) for each in right) for value, right in results)
+        case Scripts(cases=cases):
+            used_s = 0.0
+            for given, expected in cases:
+                if used_s > limits.total_s:
+                    yield False
+                    continue
+                result, _, seconds = run(job | {"as_judges": True}, limits, given, used_s=used_s)
+                used_s += seconds
+                yield result.exit_code == 0 and same_output(result.stdout, expected)
+        case Calls(name=name, cases=cases):
+            job |= {"as_judges": True, "steps": [("call", name, args) for args, _ in cases]}
+            lines = _report(job, limits, laps=1 + 2 * len(cases))
+            yield from _compared(lines, [right for _, right in cases], _is_among)
         case Assertions():
-            sandbox.ask("load", tests.prelude, source)
-            return sandbox.ask("test", tests.setup, tests.code, tests.names)
+            steps = steps_of(tests)
+            lines = _report(job | steps.job | {"as_judges": tests.as_judges}, limits, laps=1)
+            is_whole = len(lines) > 1 and lines[-1] == END
+            if not steps.expected:
+                yield from (line == PASSED for line in lines[:-1]) if is_whole else [False]
+                return
+            verdicts = list(_compared(lines, steps.expected, operator.eq))
+            yield from verdicts if is_whole or not all(verdicts) else [False]
+
+
+def _report(job: dict[str, Any], limits: Limits, laps: int) -> list[bytes]:
+    """The lines that the harness has written. It is not at its END if a limit is exceeded."""
+    secret = secrets.token_hex(8).encode()
+    result, report, _ = run(job | {"secret": secret}, limits, laps=laps)
+    lines = [part.partition(b"\n")[0] for part in report.split(secret)[1:]]
+    return lines[:-2] if result.exceeded and lines[-1:] == [END] else lines
+
+
+def _compared(
+    lines: Sequence[bytes], expected: Sequence[Any], is_same: Callable[[Any, Any], bool]
+) -> Iterator[bool]:
+    for position, right in enumerate(expected):
+        line = lines[position] if position < len(lines) else FAILED
+        # Decoding a flood of values would take GBs.
+        fits = len(line) < 1000 + 32 * len(marshal.dumps(right, 2))
+        yield fits and is_same(decode(line), right)
+
+
+def _is_among(value: Any, right: list[Any]) -> bool:
+    return any(same_value(value, each) for each in right)

@@ -1,213 +1,222 @@
-"""The first process of a sandbox. It starts the program, and answers the requests of sandbox.py.
+"""A Python without the user's variables. It forks and watches a confined process for each run.
 
-Each request is a method of `Runner` with its arguments. The program is forked before any test
-arrives, so its memory holds none. Each import adds to the cost of every program.
+A request of sandbox.py has the limits, and the descriptors of the run's files. Only the fork reads
+those files. It writes a byte to a pipe whenever the program's clock starts anew, so what it does
+before the first one does not count.
 """
 
 from __future__ import annotations
 
-import _signal  # pyrefly: ignore[missing-import]
-import builtins
-import ctypes
+import contextlib
+import gc
+import marshal
 import os
 import resource
+import select
+import shutil
+import signal
 import site
+import socket
 import sys
+import tempfile
 import time
+from collections.abc import Iterator
+from typing import NamedTuple, NoReturn
 
-from torchtitan_rl_ft.task.rewards.programs.remote import (
-    MAX_BYTES,
-    TESTS_MODULE,
-    Peer,
-    receive,
-    send,
-)
+from torchtitan_rl_ft.task.rewards.programs import confinement, harness
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from types import CodeType
-    from typing import Any, NoReturn
+MAX_BYTES = 64 << 20
+"""The limit on each output of a program, and on its files together."""
 
-MAX_TASKS = 32
-"""The limit on the threads of a sandbox."""
+MAX_THREADS = 256
+FILE_BYTES = 4096
+"""What a file counts for beyond its content."""
 
-_PR_SET_PDEATHSIG, _PR_SET_DUMPABLE, _PR_SET_SECCOMP, _SECCOMP_MODE_FILTER = 1, 4, 22, 2
-_LIBC = ctypes.CDLL(None)
+TICK_S = 0.02
+MESSAGE_BYTES = 1 << 20
+PRIVATE_FOLDER = "/scratch"
+"""The only writable folder in bubblewrap."""
 
 
-class _Filter(ctypes.Structure):
-    _fields_ = (("length", ctypes.c_ushort), ("steps", ctypes.c_char_p))
+class Setup(NamedTuple):
+    packages: list[str]
+    """The folders of the installed packages."""
+
+    preloaded: tuple[str, ...]
+    """Modules that are slow to import."""
+
+    readable: list[str]
+    landlock_abi: int
+    """0 if Landlock is not to be used."""
+
+    folder: str
+    """The working folder, which exists only during a run, unless it is the PRIVATE_FOLDER."""
 
 
-class Runner:
-    """A method returns None if the program has failed, and raises if the sandbox has.
-
-    Args:
-        user: The user to become, or 0. No limit on processes binds root.
-        packages: The folders of the installed packages.
-        memory_bytes: The address space of the program.
-        files: The descriptors of a script's input and output.
-        seccomp: The program's filter. Empty without a sandbox.
-    """
-
-    def __init__(
-        self, user: int, packages: list[str], memory_bytes: int, files: list[int], seccomp: bytes
-    ) -> None:
-        self._is_sandboxed = os.getpid() == 1
-        if user:
-            os.setgroups([])
-            os.setresgid(user, user, user)
-            os.setresuid(user, user, user)
-        _prctl(_PR_SET_PDEATHSIG, _signal.SIGKILL)  # a change of the user clears it
-        _prctl(_PR_SET_DUMPABLE, 0)  # closes this process's memory and descriptors to the program
-        _signal.signal(_signal.SIGINT, _signal.SIG_DFL)  # process 1 gets only handled signals
-        # A program that fills this process exceeds its own limit long before this one fails.
-        _limit(resource.RLIMIT_AS, 2 * memory_bytes + 8 * MAX_BYTES)
-        _limit(resource.RLIMIT_FSIZE, MAX_BYTES)
-        _limit(resource.RLIMIT_CORE, 0)
-        _limit(resource.RLIMIT_NOFILE, 256)
-        _limit(resource.RLIMIT_STACK, 100 << 20)
-        if self._is_sandboxed:
-            _limit(resource.RLIMIT_NPROC, MAX_TASKS)
-        sys.path += packages
-        sys.set_int_max_str_digits(0)
-        site.setquit()
-        self._files, self._child = files, 0
-        self._memory_bytes, self._filter = memory_bytes, _Filter(len(seccomp) // 8, seccomp)
-        self._requests, self._replies = open(os.dup(0), "rb"), open(os.dup(0), "wb")  # noqa: SIM115
-        self._null = os.open(os.devnull, os.O_RDWR)
-        os.dup2(self._null, 0)
-
-    def serve(self) -> NoReturn:
-        self._reply(True)
-        while True:
-            name, *args = receive(self._requests)
-            self._reply(getattr(self, name)(*args))
-
-    def script(self, source: str) -> bool | None:
-        """Run the program as a script, on the input and output files."""
-        if self._fork(*self._files):
-            exec(compile(source, "solution.py", "exec", dont_inherit=True), _module("__main__"))
-            sys.exit()  # the interpreter waits for threads, and flushes the output
-        return self._reap() == 0 or None
-
-    def load(self, prelude: str, source: str) -> bool | None:
-        """Run the program as a module, which then answers calls. It may continue the `prelude`."""
-        (requests, to_program), (from_program, results) = os.pipe(), os.pipe()
-        if self._fork(self._null, self._null):
-            os.close(to_program)
-            os.close(from_program)
-            _serve_program(prelude, source, requests, results)
-        os.close(requests)
-        os.close(results)
-        streams = open(from_program, "rb"), open(to_program, "wb")  # noqa: SIM115
-        self._peer = Peer(*streams, self._fail, is_tests=True)
+def serve(connection: socket.socket, setup: Setup) -> NoReturn:
+    """Answer each request with the exit code and the exceeded limit, until the connection ends."""
+    sys.path += setup.packages
+    site.setquit()
+    harness.preload(setup.preloaded)
+    confinement.seccomp_filter()
+    folder = setup.folder
+    if folder == PRIVATE_FOLDER:
+        confinement.prctl(confinement.PR_SET_DUMPABLE, 0)  # as Landlock, close it to the programs
+    gc.freeze()
+    while True:
+        request, files, _, _ = socket.recv_fds(connection, MESSAGE_BYTES, 5)
+        if not request:
+            os._exit(0)
+        time_s, total_s, laps, memory_bytes = marshal.loads(request)
+        if folder != PRIVATE_FOLDER:
+            os.mkdir(folder, 0o700)
+        clock, starter = os.pipe()
+        if not (pid := os.fork()):
+            connection.close()
+            os.close(clock)
+            _run(setup, files, starter, memory_bytes)
+        for fd in (*files, starter):
+            os.close(fd)
         try:
-            self._find = self._peer.result()
-        except Exception:  # a program can send anything
-            return None
-        return True
-
-    def call(self, name: str, args: list[Any]) -> list[Any] | None:
-        """Return a list with the result of one call, as JSON would have it."""
-        try:
-            solution = self._find("Solution")
-            is_method = solution and hasattr(solution[0], name)
-            function = getattr(solution[0](), name) if is_method else self._find(name)[0]
-            return [_as_json(function(*args))]
-        except Exception:  # the program's
-            return None
-
-    def test(self, prelude: CodeType, code: CodeType, names: list[str]) -> bool | None:
-        """Run test code, which gets these `names` from the program if that defines them."""
-        scope = _module(TESTS_MODULE)
-        exec(prelude, scope)
-        try:
-            for name in names:
-                scope.pop(name, None)
-                scope.update((name, value) for value in self._find(name))
-            exec(code, scope)
-        except BaseException:  # a failed test, or the program's exception
-            return None
-        return True
-
-    def _fork(self, stdin: int, stdout: int) -> bool:
-        """Return True in the program's process."""
-        self._child = os.fork()
-        if self._child:
-            return False
-        self._requests.close()
-        self._replies.close()
-        for source, target in ((stdin, 0), (stdout, 1), (self._null, 2)):
-            os.dup2(source, target)
-        sys.stdin = sys.__stdin__ = open(0, closefd=False)  # noqa: SIM115  # pyrefly: ignore
-        _prctl(_PR_SET_PDEATHSIG, _signal.SIGKILL)
-        _prctl(_PR_SET_DUMPABLE, 1)  # for /dev/stdin
-        _limit(resource.RLIMIT_AS, self._memory_bytes)
-        if self._is_sandboxed:
-            _prctl(_PR_SET_SECCOMP, _SECCOMP_MODE_FILTER, ctypes.byref(self._filter))
-        return True
-
-    def _reap(self) -> int:
-        """Wait for the program, and return its exit code."""
-        code = os.waitstatus_to_exitcode(os.waitpid(self._child, 0)[1])
-        self._child = 0
-        return code
-
-    def _reply(self, result: Any) -> None:
-        """Send the result, with the CPU time of the sandbox so far."""
-        ended = resource.getrusage(resource.RUSAGE_CHILDREN)
-        cpu_s = time.process_time() + ended.ru_utime + ended.ru_stime
-        if self._child:
-            cpu_s += time.clock_gettime(~self._child << 3 | 2)  # as clock_getcpuclockid(3)
-        send(self._replies, (result, cpu_s))
-
-    def _fail(self) -> NoReturn:
-        self._reply(None)
-        os._exit(0)
+            reply = _Watch(pid, folder, time_s, total_s, laps).until_exit(clock, connection)
+        finally:
+            os.close(clock)
+            _remove(folder)
+        connection.send(marshal.dumps(reply))
 
 
-def _serve_program(prelude: str, source: str, requests: int, results: int) -> NoReturn:
-    try:
-        peer = Peer(open(requests, "rb"), open(results, "wb"), sys.exit, is_tests=False)  # noqa: SIM115
-        scope = _module("solution")
-        try:
-            parts = [
-                compile(p, "solution.py", "exec", dont_inherit=True) for p in (prelude, source)
-            ]
-        except SyntaxError:  # the source may be only the body of the prelude's last function
-            parts = [compile(f"{prelude}\n{source}", "solution.py", "exec", dont_inherit=True)]
-        for part in parts:
-            exec(part, scope)
-        peer.tell("result", lambda name: [scope[name]] if name in scope else [])
-        peer.result()
-    finally:
-        os._exit(1)
+def _run(setup: Setup, files: list[int], starter: int, memory_bytes: int) -> NoReturn:
+    *streams, job_file, report = files
+    for target, source in enumerate(streams):
+        os.dup2(source, target)
+        os.close(source)
+    with open(job_file, "rb") as file:
+        job = marshal.loads(file.read())
+    os.chdir(folder := setup.folder)
+    os.environ["HOME"] = os.environ["TMPDIR"] = tempfile.tempdir = folder
+    confinement.drop_privileges()
+    confinement.prctl(confinement.PR_SET_PDEATHSIG, signal.SIGKILL)
+    confinement.prctl(confinement.PR_SET_DUMPABLE, 1)  # the runner looks at its open files
+    _limit(resource.RLIMIT_FSIZE, MAX_BYTES)
+    _limit(resource.RLIMIT_CORE, 0)
+    _limit(resource.RLIMIT_NOFILE, 256)
+    _limit(resource.RLIMIT_STACK, memory_bytes)
+    if setup.landlock_abi:
+        confinement.limit_files(setup.landlock_abi, setup.readable, folder)
+    confinement.limit_calls()
 
+    def start_clock() -> None:
+        os.write(starter, b".")
+        _limit(resource.RLIMIT_AS, memory_bytes)  # only now, so that a failure is the program's
 
-def _as_json(value: Any) -> Any:
-    """Raises TypeError."""
-    if isinstance(value, list | tuple):
-        return list(map(_as_json, value))
-    if isinstance(value, dict):
-        return {str(key): _as_json(item) for key, item in value.items()}
-    if value is None or isinstance(value, int | float | str):
-        return value
-    raise TypeError(type(value))
-
-
-def _module(name: str) -> dict[str, Any]:
-    module = sys.modules[name] = type(sys)(name)
-    vars(module).update(__builtins__=builtins, __file__=f"{name}.py")
-    return vars(module)
+    harness.run(job, report, start_clock)
 
 
 def _limit(kind: int, value: int) -> None:
+    """A program may raise the limit of its stack, which is a part of its address space."""
     hard = resource.getrlimit(kind)[1]
     value = value if hard == resource.RLIM_INFINITY else min(value, hard)
-    resource.setrlimit(kind, (value, value))
+    resource.setrlimit(kind, (value, hard if kind == resource.RLIMIT_STACK else value))
 
 
-def _prctl(option: int, value: int, pointer: Any = None) -> None:
-    if _LIBC.prctl(option, value, pointer, 0, 0):
-        raise OSError(f"prctl({option}) has failed")
+class _Watch:
+    """Enforces the limits that the kernel cannot enforce for an ordinary user.
+
+    Args:
+        pid: The program's process.
+        folder: Its working folder.
+        time_s: The limit on its CPU time, and that on its sleep, after each start of the clock.
+        total_s: The limit on both together, after the first start.
+        laps: How often the clock may start.
+    """
+
+    def __init__(self, pid: int, folder: str, time_s: float, total_s: float, laps: int) -> None:
+        self._pid, self._folder, self._time_s, self._total_s = pid, folder, time_s, total_s
+        self._laps, self._starts = laps, 0
+        self._cpu_s = self._slept_s = self._first_cpu_s = 0.0
+        self._lap = (0.0, 0.0)
+
+    def until_exit(self, clock: int, connection: socket.socket) -> tuple[int | None, str, float]:
+        """The exit code, the exceeded limit and the seconds used. The code is None if the process
+        has ended before the program began."""
+        ended, events = confinement.pidfd_open(self._pid), select.poll()
+        for fd in (clock, ended, connection):
+            events.register(fd, select.POLLIN)
+        exceeded, ready, tick_s = "", {}, time.monotonic() + TICK_S
+        try:
+            while not (exceeded or ended in ready or connection.fileno() in ready):
+                ready = dict(events.poll(max(0, tick_s - time.monotonic()) * 1000))
+                self._cpu_s = time.clock_gettime(~self._pid << 3 | 2)  # as clock_getcpuclockid(3)
+                if clock in ready:
+                    self._start_laps(count := len(os.read(clock, MESSAGE_BYTES)))
+                    if not count or self._starts >= self._laps:
+                        events.unregister(clock)
+                if self._starts and time.monotonic() >= tick_s:
+                    exceeded = self._tick()
+                if time.monotonic() >= tick_s:
+                    tick_s = time.monotonic() + TICK_S
+                exceeded = exceeded or ("time" if self._starts and self._is_late() else "")
+        finally:
+            os.close(ended)
+            os.kill(self._pid, signal.SIGKILL)
+            code = os.waitstatus_to_exitcode(os.waitpid(self._pid, 0)[1])
+        return code if self._starts else None, exceeded, self._used_s()
+
+    def _start_laps(self, count: int) -> None:
+        if count:
+            self._first_cpu_s = self._first_cpu_s if self._starts else self._cpu_s
+            self._starts += count
+            self._lap = self._cpu_s, self._slept_s
+
+    def _used_s(self) -> float:
+        return self._cpu_s - self._first_cpu_s + self._slept_s
+
+    def _is_late(self) -> bool:
+        lap_s = max(self._cpu_s - self._lap[0], self._slept_s - self._lap[1])
+        return lap_s > self._time_s or self._used_s() > self._total_s
+
+    def _tick(self) -> str:
+        """Count sleep, and name an exceeded limit. A wait for a core or a disk is no sleep."""
+        threads = os.listdir(f"/proc/{self._pid}/task")
+        if len(threads) > MAX_THREADS:
+            return "threads"
+        if not any(map(self._is_busy, threads)):
+            self._slept_s += TICK_S
+        size = 0
+        try:
+            for file in self._files():
+                if (size := size + FILE_BYTES + file.st_size) > MAX_BYTES:
+                    return "files"
+        except OSError:  # it has made a folder that cannot be measured
+            return "files"
+        return ""
+
+    def _is_busy(self, thread: str) -> bool:
+        try:
+            with open(f"/proc/{self._pid}/task/{thread}/stat", "rb") as file:
+                return file.read().rpartition(b") ")[2][:1] in b"RD"
+        except OSError:  # it has just ended
+            return True
+
+    def _files(self) -> Iterator[os.stat_result]:
+        """Those in the folder, and those that the program has removed from it but keeps open."""
+        folders = [self._folder]
+        while folders:
+            gone = contextlib.suppress(FileNotFoundError, NotADirectoryError)
+            with gone, os.scandir(folders.pop()) as entries:
+                for entry in entries:
+                    yield entry.stat(follow_symlinks=False)
+                    if entry.is_dir(follow_symlinks=False):
+                        folders.append(entry.path)
+        with contextlib.suppress(OSError), os.scandir(f"/proc/{self._pid}/fd") as entries:
+            for entry in entries:
+                if not (file := entry.stat()).st_nlink and "/memfd:" not in os.readlink(entry):
+                    yield file
+
+
+def _remove(folder: str) -> None:
+    with contextlib.suppress(RecursionError):
+        shutil.rmtree(folder, ignore_errors=True)
+    if os.path.exists(folder) and os.listdir(folder):  # its folders are too deep, or closed
+        script = 'chmod -R u+rwx "$0"; rm -rf "$0" 2>/dev/null'
+        os.spawnv(os.P_WAIT, "/bin/sh", ["sh", "-c", script, folder])

@@ -1,13 +1,14 @@
-"""Starts runner.py in bubblewrap, and limits the time and memory of each request to it."""
+"""Runs programs in the sandbox. Starts the processes of runner.py, and reuses idle ones."""
 
 from __future__ import annotations
 
+import atexit
 import contextlib
 import functools
-import json
 import marshal
 import os
-import select
+import re
+import secrets
 import shutil
 import signal
 import site
@@ -15,52 +16,47 @@ import socket
 import subprocess
 import sys
 import tempfile
-import time
-from collections.abc import Generator, Sequence
+from collections import defaultdict
 from dataclasses import dataclass
 from pathlib import Path
-from typing import IO, Any
+from typing import IO, Any, NamedTuple
 
-import psutil
-
-from torchtitan_rl_ft.base.host import syscalls
+from torchtitan_rl_ft.base.host import oom_kills, syscalls
 from torchtitan_rl_ft.base.limits import MIB
 from torchtitan_rl_ft.task.plugins.failures import Busy
-from torchtitan_rl_ft.task.rewards.programs.confinement import seccomp_filter
-from torchtitan_rl_ft.task.rewards.programs.remote import MAX_BYTES, receive, send
+from torchtitan_rl_ft.task.rewards.programs.confinement import landlock_abi
+from torchtitan_rl_ft.task.rewards.programs.runner import MAX_BYTES, PRIVATE_FOLDER
 
-TICK_S = 0.2
-NOBODY = 65534
-FILE_BYTES = 1024
-"""The kernel's memory for an empty file, which the size of a tmpfs does not limit."""
-
-_SYSTEM = ("/usr/bin", "/usr/lib", "/usr/lib64", "/bin", "/lib", "/lib64", "/etc/ld.so.cache")
+_SYSTEM = (
+    *("/usr/bin", "/usr/lib", "/usr/lib64", "/bin", "/lib", "/lib64", "/etc/ld.so.cache"),
+    *("/usr/share/zoneinfo", "/dev/urandom", "/dev/zero"),
+)
 _ENVIRONMENT = {
     "PATH": "/usr/bin:/bin",
     "PYTHONHASHSEED": "0",
     "PYTHONUTF8": "1",
     "LC_ALL": "C",
+    "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1",
     # Each thread of these libraries, and each arena, would take address space.
     "OMP_NUM_THREADS": "1",
     "OPENBLAS_NUM_THREADS": "1",
     "MALLOC_ARENA_MAX": "1",
 }
 _BOOT = """
-import marshal, sys
-modules, setup = marshal.loads(sys.stdin.buffer.read(int(sys.argv.pop())))
-for name, code in modules:
-    module = sys.modules[name] = type(sys)(name)
-    exec(marshal.loads(code), vars(module))
-module.Runner(*setup).serve()
+import marshal, socket, sys
+connection = socket.socket(fileno=int(sys.argv.pop()))
+package, modules, setup = marshal.loads(connection.recv(1 << 20))
+sys.modules[package] = type(sys)(package)
+for name, source in modules:
+    module = sys.modules[f"{package}.{name}"] = type(sys)(f"{package}.{name}")
+    exec(compile(source, name, "exec"), vars(module))
+module.serve(connection, module.Setup(*setup))
 """
+_NUMPY = re.compile(r"\b(np|numpy)\b")
 
 
 class SandboxFailed(Busy):
     """The sandbox has given no verdict. As a `Busy`, this never gets the user's error reward."""
-
-
-class ProgramFailed(Exception):
-    """The program has raised, exited, failed a test or exceeded a limit."""
 
 
 @dataclass(frozen=True)
@@ -75,162 +71,195 @@ class Limits:
         return 10 * self.time_s
 
 
-class Sandbox:
-    """The connection to a runner. Create it with `open_sandbox`."""
+@dataclass(frozen=True)
+class ProgramResult:
+    """What `run_python` returns.
 
-    def __init__(
-        self, pid: int, streams: Sequence[IO[bytes]], files: Sequence[IO[bytes]], limits: Limits
-    ) -> None:
-        self._pid, self._limits = pid, limits
-        (self._requests, self._replies), (self._input, self._output) = streams, files
-        self._cpu_s = receive(self._replies)[1]
-        self._left_s, self._tick_s = limits.total_s, time.monotonic() + TICK_S
+    Attributes:
+        stdout: What the program has printed.
+        stderr: Its error output, with the traceback of an exception such as `MemoryError`.
+        exit_code: 0 only if it has succeeded within its limits. Negative if it was ended.
+        exceeded: The limit that has ended it: `"time"`, `"output"`, `"files"` or `"threads"`.
+            Otherwise empty.
+    """
 
-    def ask(self, *request: Any) -> Any:
-        """Call a method of the `Runner`. Raises ProgramFailed."""
-        send(self._requests, request)
-        began_s, slept_s = self._cpu_s, 0.0
-        reply = select.poll()
-        reply.register(self._replies, select.POLLIN)
-        # The ticks go on across requests, or many short ones would escape them.
-        while (wait_s := self._tick_s - time.monotonic()) <= 0 or not reply.poll(wait_s * 1000):
-            # Waiting for a core or a disk is the machine's doing, and does not count.
-            cpu_s, memory_bytes, is_asleep = _usage(self._pid)
-            self._tick_s = time.monotonic() + TICK_S
-            slept_s += TICK_S * (is_asleep and not reply.poll(0))
-            self._check_time(cpu_s - began_s, slept_s)
-            if self._limits.sandboxed:
-                memory_bytes += FILE_BYTES * _file_count(self._pid)
-            if memory_bytes > self._limits.memory_mb * MIB:
-                raise ProgramFailed
-        result, self._cpu_s = receive(self._replies)
-        self._check_time(self._cpu_s - began_s, slept_s)
-        self._left_s -= self._cpu_s - began_s + slept_s
-        if result is None:
-            raise ProgramFailed
-        return result
-
-    def _check_time(self, cpu_s: float, slept_s: float) -> None:
-        if max(cpu_s, slept_s) > self._limits.time_s or cpu_s + slept_s > self._left_s:
-            raise ProgramFailed
-
-    def output_of(self, source: str, stdin: str) -> str:
-        """Run a script, and return what it has printed. Raises ProgramFailed."""
-        for file, text in ((self._input, stdin), (self._output, "")):
-            file.truncate(0)
-            file.seek(0)
-            file.write(text.encode(errors="replace"))
-            file.seek(0)
-        self.ask("script", source)
-        self._output.seek(0)
-        return self._output.read().decode(errors="replace")
+    stdout: str
+    stderr: str
+    exit_code: int
+    exceeded: str
 
 
-@contextlib.contextmanager
-def open_sandbox(limits: Limits) -> Generator[Sandbox]:
-    """Start a sandbox for one program. Its processes end with the block, or with this thread.
+class Run(NamedTuple):
+    result: ProgramResult
+    report: bytes
+    used_s: float
+
+
+def run_python(
+    source: str, stdin: str = "", *, time_s: float = 10, memory_mb: int = 2048, sandbox: bool = True
+) -> ProgramResult:
+    """Run a Python script in the sandbox of the reward `code`, for your own tool or reward.
+
+    Each call has a new process and an empty working folder. Threads may call this at the same time.
+
+    Args:
+        source: The script.
+        stdin: Its input.
+        time_s: The limit on its CPU seconds, and that on its sleep.
+        memory_mb: The limit on its memory, in MiB.
+        sandbox: If false, the script can use your files, as with `rl.code_sandbox = false`.
 
     Raises:
-        SandboxFailed: It has not started, or has died.
+        Busy: The sandbox does not work on this host, or was killed. A job repeats such a call.
+        ValueError: A limit is not positive.
+
+    Example:
+        ```python
+        from torchtitan_rl_ft import run_python
+
+        assert run_python("print(2 * int(input()))", "21").stdout.strip() == "42"
+        ```
     """
-    with contextlib.ExitStack() as stack:
-        errors = None
-        try:
-            errors, *files = (
-                stack.enter_context(open(syscalls.memfd_create(name), "r+b", buffering=0))
-                for name in ("errors", "input", "output")
-            )
-            ours, theirs = map(stack.enter_context, socket.socketpair())
-            user = NOBODY if limits.sandboxed and _is_root() else 0
-            fds = [file.fileno() for file in files]
-            seccomp = seccomp_filter() if limits.sandboxed else b""
-            setup = user, _packages(), limits.memory_mb * MIB, fds, seccomp
-            boot = marshal.dumps((_modules(), setup))
-            command = [_python(), "-S", "-s", "-P", "-B", "-c", _BOOT, str(len(boot))]
-            streams = {"stdin": theirs, "stdout": subprocess.DEVNULL, "stderr": errors}
-            start = _in_bubblewrap if limits.sandboxed else _on_host
-            pid = stack.enter_context(start(command, fds, streams))
-            theirs.close()
-            ours.sendall(boot)
-            with ours.makefile("wb") as requests, ours.makefile("rb") as replies:
-                yield Sandbox(pid, (requests, replies), files, limits)
-        except (OSError, EOFError, psutil.Error) as e:
-            said = os.pread(errors.fileno(), MIB, 0).decode(errors="replace") if errors else ""
-            reason = said.strip().rpartition("\n")[2] or f"{type(e).__name__}: {e}"
-            raise SandboxFailed(reason) from e
+    if not (time_s > 0 and memory_mb > 0):
+        raise ValueError(f"time_s and memory_mb must be positive, not {time_s} and {memory_mb}")
+    return run({"source": source}, Limits(time_s, int(memory_mb), sandbox), stdin).result
 
 
-@contextlib.contextmanager
-def _in_bubblewrap(command: list[str], fds: list[int], streams: dict[str, Any]) -> Generator[int]:
-    """Yield the pid of the sandbox's first process, whose end is that of all others."""
-    if not (bwrap := shutil.which("bwrap")):
-        raise SandboxFailed("bwrap is not installed")
-    with contextlib.ExitStack() as stack:
-        ours, theirs = map(stack.enter_context, socket.socketpair())
-        info, mapped = theirs.fileno(), stack.enter_context(theirs.dup())
-        users = ["--disable-userns"]
-        if _is_root():  # bubblewrap maps only one user, and the runner needs a second one
-            users = ["--userns-block-fd", str(mapped.fileno())]
-            users += ["--cap-add", "CAP_SETUID", "--cap-add", "CAP_SETGID"]
-            fds = [*fds, mapped.fileno()]
-        process = subprocess.Popen(
-            [bwrap, *_isolation(), *users, "--info-fd", str(info), *command],
-            pass_fds=[*fds, info],
-            env=_ENVIRONMENT,
-            **streams,
+def run(
+    job: dict[str, Any], limits: Limits, stdin: str = "", *, laps: int = 1, used_s: float = 0.0
+) -> Run:
+    """Run a job of harness.py. Raises SandboxFailed.
+
+    Args:
+        job: The program's `source`, and what to do with it.
+        limits: The limits of the program.
+        stdin: Its input.
+        laps: How often the job starts the clock.
+        used_s: What earlier inputs have used of `limits.total_s`.
+    """
+    has_numpy = "numpy" in job.get("modules", {}).values() or _NUMPY.search(job["source"])
+    preloaded = ("numpy", "numpy.random") if has_numpy else ()
+    preloaded += ("pytest", "unittest") if job.get("collected") else ()
+    kind = preloaded, limits.sandboxed, landlock_abi() if limits.sandboxed else 0
+    request = limits.time_s, limits.total_s - used_s, laps, limits.memory_mb * MIB
+    kills = oom_kills.count()
+    try:
+        with contextlib.ExitStack() as stack:
+            contents = stdin.encode(errors="replace"), b"", b"", marshal.dumps(job), b""
+            files = [stack.enter_context(_memory_file(content)) for content in contents]
+            if "steps" in job:  # what tests print has no limit
+                files[1] = stack.enter_context(open(os.devnull, "r+b"))
+            code, exceeded, seconds = _ask(kind, request, files)
+            stdout, stderr, report = (_content(files[i]) for i in (1, 2, 4))
+    except OSError as e:
+        raise SandboxFailed(f"{type(e).__name__}: {e}") from e
+    if code is None:
+        raise SandboxFailed(_last_line(stderr) or "the program's process has not started")
+    if code == -signal.SIGKILL and not exceeded and oom_kills.count() != kills:
+        raise SandboxFailed("the host ran out of memory while the program ran")
+    exceeded = exceeded or ("output" if len(stdout) >= MAX_BYTES else "")
+    texts = stdout.decode(errors="replace"), stderr.decode(errors="replace")
+    return Run(
+        ProgramResult(*texts, -signal.SIGKILL if exceeded else code, exceeded), report, seconds
+    )
+
+
+class _Runner:
+    """A process of runner.py. It ends when its connection closes. Raises OSError, SandboxFailed."""
+
+    def __init__(self, preloaded: tuple[str, ...], sandboxed: bool, abi: int) -> None:
+        wrapper = _bubblewrap() if sandboxed and not abi else []
+        self._folder = f"{tempfile.gettempdir()}/torchtitan-code-{secrets.token_hex(8)}"
+        setup = (
+            _packages(),
+            preloaded,
+            _readable(),
+            abi,
+            PRIVATE_FOLDER if wrapper else self._folder,
         )
-        stack.callback(process.wait)
-        theirs.close()
-        mapped.close()
-        text = b""
-        while b"}" not in text:
-            if not (more := ours.recv(4096)):
-                raise EOFError("bwrap has exited")
-            text += more
-        pid = json.loads(text)["child-pid"]
-        stack.callback(ours.close)  # or bubblewrap would wait for it
-        stack.callback(_kill, process, pid)
-        if _is_root():
-            for name in ("uid_map", "gid_map"):
-                Path(f"/proc/{pid}/{name}").write_text(f"0 0 1\n{NOBODY} {NOBODY} 1\n")
-            ours.sendall(b"\n")
-        yield pid
+        self._errors, self._parent = _memory_file(b""), os.getpid()
+        self._connection, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
+        with theirs:
+            self.process = subprocess.Popen(
+                [*wrapper, _python(), "-S", "-s", "-P", "-B", "-c", _BOOT, str(theirs.fileno())],
+                stdin=subprocess.DEVNULL,
+                stdout=subprocess.DEVNULL,
+                stderr=self._errors,
+                pass_fds=[theirs.fileno()],
+                env=_ENVIRONMENT,
+                cwd="/",
+                start_new_session=True,
+            )
+            self._connection.send(marshal.dumps((__package__, _modules(), setup)))
+
+    def ask(self, request: tuple[Any, ...], files: list[IO[bytes]]) -> Any:
+        with contextlib.suppress(ConnectionError):
+            socket.send_fds(self._connection, [marshal.dumps(request)], [f.fileno() for f in files])
+            if reply := self._connection.recv(4096):
+                return marshal.loads(reply)
+        self.process.wait()
+        shutil.rmtree(self._folder, ignore_errors=True)
+        raise SandboxFailed(_last_line(_content(self._errors)) or "the sandbox was killed")
+
+    def close(self) -> None:
+        """In a fork, this leaves the process to the parent."""
+        if os.getpid() == self._parent:
+            self._connection.shutdown(socket.SHUT_RDWR)
+        self._connection.close()
+        self.process.wait()  # returns at once in a fork
+        self._errors.close()
 
 
-def _kill(bwrap: subprocess.Popen[Any], pid: int) -> None:
-    """Killing bubblewrap instead would leave its child for others to reap."""
-    if bwrap.poll() is None:
-        with contextlib.suppress(ProcessLookupError):
-            os.kill(pid, signal.SIGKILL)
+_idle: dict[tuple[Any, ...], list[_Runner]] = defaultdict(list)
 
 
-@contextlib.contextmanager
-def _on_host(command: list[str], fds: list[int], streams: dict[str, Any]) -> Generator[int]:
-    with (
-        tempfile.TemporaryDirectory(prefix="torchtitan-code-", ignore_cleanup_errors=True) as cwd,
-        subprocess.Popen(
-            command, pass_fds=fds, env=_ENVIRONMENT, cwd=cwd, start_new_session=True, **streams
-        ) as process,
-    ):
-        try:
-            yield process.pid
-        finally:
-            os.killpg(process.pid, signal.SIGKILL)
+def _ask(kind: tuple[Any, ...], request: tuple[Any, ...], files: list[IO[bytes]]) -> Any:
+    runner = None
+    with contextlib.suppress(IndexError):
+        while (found := _idle[kind].pop()).process.poll() is not None:
+            found.close()
+        runner = found
+    runner = runner or _Runner(*kind)
+    try:
+        reply = runner.ask(request, files)
+    except BaseException:
+        runner.close()
+        raise
+    _idle[kind].append(runner)
+    return reply
+
+
+def close_idle() -> None:
+    """End the runners that are kept for reuse."""
+    for runners in list(_idle.values()):
+        with contextlib.suppress(IndexError):
+            while runner := runners.pop():
+                runner.close()
+
+
+atexit.register(close_idle)
+os.register_at_fork(after_in_child=close_idle)
+
+
+def _bubblewrap() -> list[str]:
+    """The command that hides the user's files on a kernel without Landlock."""
+    if not (bwrap := shutil.which("bwrap")):
+        raise SandboxFailed("Landlock is not available, and bwrap is not installed")
+    options = ["--unshare-all", "--unshare-user", "--cap-drop", "ALL", "--as-pid-1"]
+    options += ["--proc", "/proc", "--dev", "/dev", "--tmpfs", PRIVATE_FOLDER]
+    for path in _readable():
+        if not path.startswith("/dev/"):
+            options += ["--dir", os.path.dirname(path), "--ro-bind", path, path]
+    return [bwrap, *options, "--remount-ro", "/proc", "--remount-ro", "/dev", "--remount-ro", "/"]
 
 
 @functools.cache
-def _isolation() -> list[str]:
-    """The options with which a program sees only Python, system libraries and empty folders."""
-    options = ["--unshare-all", "--unshare-user", "--cap-drop", "ALL", "--as-pid-1"]
-    options += ["--die-with-parent", "--new-session", "--proc", "/proc", "--dev", "/dev"]
-    options += ["--perms", "1777", "--size", str(MAX_BYTES), "--tmpfs", "/tmp"]
-    options += ["--remount-ro", "/proc"]  # its `autogroup` is a way to lower the priority
+def _readable() -> list[str]:
+    """Python, its packages and the system's libraries."""
     prefixes = sys.base_prefix, os.path.realpath(sys.base_prefix)
     libraries = [f"{prefix}/{name}" for prefix in prefixes for name in ("lib", sys.platlibdir)]
-    for path in dict.fromkeys([*_SYSTEM, *libraries, _python(), *_packages()]):
-        if os.path.exists(path):
-            options += ["--dir", os.path.dirname(path), "--ro-bind", path, path]
-    return [*options, "--remount-ro", "/dev", "--remount-ro", "/", "--chdir", "/tmp"]
+    paths = dict.fromkeys([*_SYSTEM, *libraries, _python(), *_packages()])
+    return list(filter(os.path.exists, paths))
 
 
 @functools.cache
@@ -240,47 +269,28 @@ def _python() -> str:
 
 @functools.cache
 def _packages() -> list[str]:
-    return list(filter(os.path.isdir, site.getsitepackages()))
+    """With `pip install --user`, NumPy and pytest are in the user's folder."""
+    own = [site.getusersitepackages()] if site.ENABLE_USER_SITE else []
+    return list(filter(os.path.isdir, [*own, *site.getsitepackages()]))
 
 
 @functools.cache
 def _modules() -> list[tuple[str, bytes]]:
-    """The runner's code. The sandbox does not see this package, and need not compile it."""
-    paths = (Path(__file__).with_name(f"{name}.py") for name in ("remote", "runner"))
-    return [
-        (f"{__package__}.{path.stem}", marshal.dumps(compile(path.read_bytes(), path.name, "exec")))
-        for path in paths
-    ]
+    """The runner's code, since the sandbox need not see this package."""
+    names = "confinement", "values", "harness", "runner"
+    return [(name, Path(__file__).with_name(f"{name}.py").read_bytes()) for name in names]
 
 
-@functools.cache
-def _is_root() -> bool:
-    """A container's root that cannot become another user is an ordinary user to the kernel."""
-    ranges = (
-        map(int, line.split()) for line in Path("/proc/self/uid_map").read_text().splitlines()
-    )
-    return os.getuid() == 0 and any(first <= NOBODY < first + count for first, _, count in ranges)
+def _memory_file(content: bytes) -> IO[bytes]:
+    file = open(syscalls.memfd_create("program"), "r+b")  # noqa: SIM115
+    file.write(content)
+    file.seek(0)
+    return file
 
 
-def _file_count(pid: int) -> int:
-    try:
-        folder = os.statvfs(f"/proc/{pid}/root/tmp")
-    except OSError:  # the runner has exited, or the host hides it
-        return 0
-    return folder.f_files - folder.f_ffree
+def _content(file: IO[bytes]) -> bytes:
+    return os.pread(file.fileno(), os.fstat(file.fileno()).st_size, 0)
 
 
-def _usage(pid: int) -> tuple[float, int, bool]:
-    """The CPU seconds and memory of a process and its descendants, and whether all are asleep."""
-    cpu_s, memory_bytes, is_asleep = 0.0, 0, True
-    processes = []
-    with contextlib.suppress(psutil.NoSuchProcess):  # it may have exited after its last reply
-        processes = [first := psutil.Process(pid), *first.children(recursive=True)]
-    for process in processes:
-        with contextlib.suppress(psutil.NoSuchProcess, FileNotFoundError, ProcessLookupError):
-            cpu_s += sum(process.cpu_times()[:4])
-            memory_bytes += process.memory_info().rss
-            for thread in Path(f"/proc/{process.pid}/task").iterdir():
-                state = (thread / "stat").read_bytes().rpartition(b") ")[2][:1]
-                is_asleep &= state not in b"RD"
-    return cpu_s, memory_bytes, is_asleep
+def _last_line(errors: bytes) -> str:
+    return errors.decode(errors="replace").strip().rpartition("\n")[2]

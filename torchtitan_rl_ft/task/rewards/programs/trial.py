@@ -2,42 +2,32 @@
 
 from __future__ import annotations
 
+import tempfile
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.origins import Source
 from torchtitan_rl_ft.config.sections import RLSection
-from torchtitan_rl_ft.task.rewards.programs.runner import MAX_TASKS
-from torchtitan_rl_ft.task.rewards.programs.sandbox import (
-    Limits,
-    ProgramFailed,
-    SandboxFailed,
-    open_sandbox,
-)
+from torchtitan_rl_ft.task.rewards.programs.sandbox import Limits, SandboxFailed, close_idle, run
 
 if TYPE_CHECKING:
     from torchtitan_rl_ft.config.resolve import Resolved
 
 REMEDY = (
-    "install bubblewrap 0.8 or newer (apt-get install bubblewrap), and allow user namespaces "
-    "(docs/reference/rewards.md#code); or set rl.code_sandbox = false to run the model's programs "
-    "with your files and network"
+    "use Linux 5.13 or newer with Landlock enabled, in a container whose seccomp profile allows "
+    "it, or else bubblewrap with user namespaces (docs/reference/rewards.md#code); or set "
+    "rl.code_sandbox = false to let the model's programs use your files"
 )
 
-_PROGRAM = f"""
-import _thread, decimal, os, sys
+_PROGRAM = """
+import os, sys, zlib
 for folder in filter(os.path.isdir, sys.path):
     os.listdir(folder)
-(lock := _thread.allocate_lock()).acquire()
-_thread.stack_size(1 << 16)
 try:
-    for started in range({MAX_TASKS} + 1):
-        _thread.start_new_thread(lock.acquire, ())
-except RuntimeError:
-    pass
-print(started, flush=True)
-os._exit(0)
+    open(input())
+except OSError:
+    print("closed")
 """
 
 
@@ -66,18 +56,20 @@ def call_timeout_s(resolved: Resolved) -> float:
 
 def sandbox_problem(limits: Limits) -> str:
     """Say why right programs would fail, or run without their limits. Empty if neither holds."""
-    remedy = f"; {REMEDY}" if limits.sandboxed else ""
     try:
-        with open_sandbox(replace(limits, time_s=10)) as sandbox:
-            threads = int(sandbox.output_of(_PROGRAM, ""))
-    except SandboxFailed as e:
-        cause = f"{e}{remedy}"
-    except ProgramFailed:
-        cause = "let all users read Python's libraries, or raise rl.code_memory_mb"
+        with tempfile.NamedTemporaryFile() as private:
+            result = run({"source": _PROGRAM}, replace(limits, time_s=10), private.name).result
+    except (SandboxFailed, OSError) as e:
+        cause = f"{e}; {REMEDY}" if limits.sandboxed else str(e)
     else:
-        if not limits.sandboxed or MAX_TASKS // 2 < threads < MAX_TASKS:
+        if result.exit_code:
+            cause = "let this user read Python's libraries, or raise rl.code_memory_mb"
+        elif limits.sandboxed and not result.stdout:
+            cause = f"they could read {private.name}; set TMPDIR to a folder outside Python's"
+        else:
             return ""
-        cause = f"the limit on threads does not work, and needs Linux 5.14 or newer{remedy}"
+    finally:
+        close_idle()
     return f"the reward code cannot run programs: {cause}"
 
 

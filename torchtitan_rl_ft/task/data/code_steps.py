@@ -1,0 +1,191 @@
+"""Divides test code into the steps that task/rewards/programs/harness.py runs after the program.
+
+A step is a statement at the top level, or in a block under `if __name__ == "__main__"`. It is a
+"test" if it asserts something, and otherwise "setup". If all tests only compare something with a
+literal, each becomes a "value" step instead, and the literals stay out of the program's process.
+pytest then runs the test functions and classes that no step has run.
+"""
+
+from __future__ import annotations
+import __future__
+
+import ast
+import functools
+import re
+import warnings
+from collections.abc import Iterator
+from typing import Any, NamedTuple
+
+from torchtitan_rl_ft.task.data.code_tests import UNREADABLE, Assertions
+
+_FUNCTIONS = ast.FunctionDef | ast.AsyncFunctionDef
+_DEFINITIONS = _FUNCTIONS | ast.ClassDef
+_STARTS_RUNNER = re.compile(r"((sys\.)?exit\(|raise SystemExit\()?(unittest|pytest)\.main\(")
+_CANDIDATE, _CHECK = "__candidate__", "__check__"
+
+
+class Steps(NamedTuple):
+    job: dict[str, Any]
+    """The fields for the harness."""
+
+    expected: list[Any]
+    """The literal of each "value" step."""
+
+
+@functools.lru_cache(maxsize=8)
+def steps_of(tests: Assertions) -> Steps:
+    with warnings.catch_warnings(action="ignore"):
+        return _steps(tests)
+
+
+def _steps(tests: Assertions) -> Steps:
+    body = list(_flattened(ast.parse(tests.source).body)) or ast.parse("pass").body
+    if tests.entry_point:
+        body = _with_check(body, tests.entry_point)
+    nodes = [node for statement in body for node in ast.walk(statement)]
+    used = {node.id for node in nodes if isinstance(node, ast.Name)}
+    functions = [node for node in body if isinstance(node, _FUNCTIONS)]
+    classes = [node for node in body if isinstance(node, ast.ClassDef)]
+    collected = [f.name for f in functions if f.name.startswith("test") and f.name not in used]
+    if any(_is_test_method(node) for each in classes for node in each.body):
+        collected += [each.name for each in classes]
+    own = {f.name for f in functions if _asserts(f.body, set())}
+    for f in functions:  # such as a `run_tests` that nothing calls
+        is_plain = isinstance(f, ast.FunctionDef) and not (f.args.args or f.decorator_list)
+        if is_plain and f.name not in (*used, *collected) and _asserts(f.body, own):
+            body += ast.parse(f"{f.name}()").body
+    are_tests = [_asserts([node], own) for node in body]
+    if not (collected or any(are_tests)):
+        are_tests[-1] = True
+    pairs = {
+        node: _comparison(node) for node, is_test in zip(body, are_tests, strict=True) if is_test
+    }
+    is_literal = not collected and all(pairs.values())
+    if not is_literal:
+        body = list(map(_Guard().visit, body))
+    flags = __future__.annotations.compiler_flag * any(_imports(n, "__future__") for n in body)
+    steps, expected = [], []
+    for node, is_test in zip(body, are_tests, strict=True):
+        if is_literal and (pair := pairs.get(node)):
+            code = compile(ast.Expression(pair[0]), "tests.py", "eval", dont_inherit=True)
+            is_collection = isinstance(pair[1], list | tuple | set | dict)
+            steps.append(("value", code, type(pair[1]).__name__ if is_collection else ""))
+            expected.append(pair[1])
+        else:
+            module = ast.Module([node], [])
+            code = compile(module, "tests.py", "exec", flags, dont_inherit=True, optimize=0)
+            steps.append(("test" if is_test else "setup", code, None))
+    job = {
+        "steps": steps,
+        "collected": collected,
+        "modules": tests.modules,
+        "imports_program": not tests.entry_point and any(_imports(n, "solution") for n in nodes),
+        "uses_any": bool(re.search(r"\bANY\b", tests.source)),
+        "may_skip": bool(re.search(r"\.skip|@skip|Skip|xfail|expectedFailure", tests.source)),
+    }
+    return Steps(job, expected)
+
+
+def _flattened(body: list[ast.stmt]) -> Iterator[ast.stmt]:
+    """The statements, without those that check nothing or start a runner in our place."""
+    for node in body:
+        match node:
+            case ast.If(ast.Compare(ast.Name("__name__"), [ast.Eq()], [ast.Constant("__main__")])):
+                yield from _flattened(node.body)
+            case ast.Expr() | ast.Raise() if _STARTS_RUNNER.match(ast.unparse(node)):
+                yield ast.copy_location(ast.Pass(), node)
+            case ast.Assert(ast.Constant(True)) | ast.Expr(ast.Constant()):
+                yield ast.copy_location(ast.Pass(), node)
+            case _:
+                yield node
+
+
+def _with_check(body: list[ast.stmt], entry_point: str) -> list[ast.stmt]:
+    """Call HumanEval's `check`, or put its statements in its place if they are plain assertions."""
+    first = ast.parse(f"{_CANDIDATE} = {entry_point}").body
+    others = [node for node in body if getattr(node, "name", "") != "check"]
+    names = (node for each in others for node in ast.walk(each) if isinstance(node, ast.Name))
+    is_called = any(name.id == "check" for name in names)
+    checks = [node for node in body if isinstance(node, ast.FunctionDef) and node.name == "check"]
+    if checks and not is_called and len(parameters := checks[-1].args.args) == 1:
+        inner = list(_flattened(checks[-1].body))
+        if all(isinstance(node, ast.Assert | ast.Pass) for node in inner):
+            for node in (node for each in inner for node in ast.walk(each)):
+                if isinstance(node, ast.Name) and node.id == parameters[0].arg:
+                    node.id = _CANDIDATE
+                elif isinstance(node, ast.arg) and node.arg == parameters[0].arg:
+                    node.arg = _CANDIDATE
+            return [*first, *others, *inner]
+        checks[-1].name = _CHECK  # the program may have a function `check` too
+    name = checks[-1].name if checks else "check"
+    call = f"assert (__verdict__ := {name}({_CANDIDATE})) is None or __verdict__"
+    return [*first, *body, *ast.parse(call).body]
+
+
+def _is_test_method(node: ast.stmt) -> bool:
+    return isinstance(node, _FUNCTIONS) and node.name.startswith(("test", "runTest"))
+
+
+def _asserts(body: list[Any], functions: set[str]) -> bool:
+    """Whether running these nodes can assert something, also by one of the `functions`."""
+    for node in body:
+        called = ""
+        if isinstance(node, ast.Call):
+            called = getattr(node.func, "id", "") or getattr(node.func, "attr", "")
+        if isinstance(node, ast.Assert | ast.Raise) or called in functions:
+            return True
+        if called.startswith(("assert", "raises")):
+            return True
+        if not isinstance(node, _DEFINITIONS) and _asserts(
+            [*ast.iter_child_nodes(node)], functions
+        ):
+            return True
+    return False
+
+
+def _imports(node: ast.AST, module: str) -> bool:
+    if isinstance(node, ast.Import):
+        return any(alias.name == module for alias in node.names)
+    return isinstance(node, ast.ImportFrom) and node.module == module
+
+
+def _comparison(node: ast.stmt) -> tuple[ast.expr, Any] | None:
+    """The expression and the value of `assert expression == literal`."""
+    match node:
+        case ast.Assert(ast.Compare(left, [ast.Eq()], [right])):
+            for expression, other in ((left, right), (right, left)):
+                try:
+                    return expression, _literal(other)
+                except (*UNREADABLE, TypeError):
+                    continue
+    return None
+
+
+def _literal(node: ast.expr) -> Any:
+    match node:
+        case ast.Call(ast.Name("set"), [items], []):
+            return set(ast.literal_eval(items))
+    return ast.literal_eval(node)
+
+
+class _Guard(ast.NodeTransformer):
+    """Shows the harness what calls return and what is compared, which it passes on unchanged."""
+
+    def visit_Call(self, node: ast.Call) -> ast.expr:
+        self.generic_visit(node)
+        if getattr(node.func, "attr", "").startswith("assert"):
+            node.args = list(map(self._operand, node.args))
+        return self._shown(node)
+
+    def visit_Compare(self, node: ast.Compare) -> ast.expr:
+        self.generic_visit(node)
+        node.left, *node.comparators = map(self._operand, (node.left, *node.comparators))
+        return node
+
+    def _operand(self, node: ast.expr) -> ast.expr:
+        is_done = isinstance(node, ast.Constant | ast.Call | ast.Starred)
+        return node if is_done else self._shown(node)
+
+    def _shown(self, node: ast.expr) -> ast.expr:
+        guard = ast.copy_location(ast.Name("__honest__", ast.Load()), node)
+        return ast.copy_location(ast.Call(guard, [node], []), node)
