@@ -361,6 +361,7 @@ def test_the_fraction_of_passed_tests(row):
     [
         {"tests": "assert f(1) == f(2)"},
         {"tests": "assert f(1) is None"},
+        {"tests": "def check(g):\n    assert g(1) == 2"},
         {"tests": "assert max(1, 2) == 2"},
         {"tests": "if False:\n    assert f(1) == 2"},
         {"tests": {"inputs": [[1]], "outputs": [None], "fn_name": "f"}},

@@ -39,7 +39,7 @@ def steps_of(tests: Assertions) -> Steps:
 
 
 def _steps(tests: Assertions) -> Steps:
-    body = list(_flattened(ast.parse(tests.source).body)) or ast.parse("pass").body
+    body = list(_flattened(ast.parse(tests.source).body))
     if tests.entry_point:
         body = _with_check(body, tests.entry_point)
     nodes = [node for statement in body for node in ast.walk(statement)]

@@ -1,6 +1,6 @@
 """Reads the tests and solutions of a row, for the `code` reward.
 
-The scan refuses a row if `read_tests` fails, so that is quick: code_steps.py does the rest.
+The scan refuses a row if this fails, so it is quick: code_steps.py does the rest.
 """
 
 from __future__ import annotations
@@ -24,6 +24,8 @@ from decimal import Decimal
 from keyword import iskeyword
 from typing import Any
 
+import xxhash
+
 from torchtitan_rl_ft.task.data.columns import Row, blank, fold
 from torchtitan_rl_ft.task.data.records import BadRow, excerpt
 
@@ -36,6 +38,7 @@ TEST_COLUMNS = (
 """The first group with a value holds the row's tests. Statements in `test` add to a list."""
 
 SOLUTION_COLUMNS = ("solutions", "canonical_solution", "solution", "code", "completion", "response")
+REMEMBERED_ROWS = 100_000
 MAX_UNPACKED_BYTES = 1 << 30
 UNREADABLE = (SyntaxError, ValueError, RecursionError, MemoryError)
 
@@ -45,8 +48,11 @@ _DEFINITIONS = ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef
 _MODULES = {name: name for name in (*sys.stdlib_module_names, "numpy", "pytest")} | {"np": "numpy"}
 _VERDICT = re.compile(r"assert|raise|\.fail|exit\(")
 _CHECK = re.compile(r"^def check\(\s*\w+\s*(:[^,)]*)?(,[^,)]*=|,?\s*\))", re.M)
+_ENTRY_POINT = re.compile(r"(\w+(\(\))?(\.\w+)?)?")
 _FROM_PROGRAM = re.compile(r"^\s*from solution import\s+(\([^)]*|.*)|\bsolution\.(\w+)", re.M)
 _PYTHON_3 = 3  # among the languages of CodeContests
+_fold = functools.lru_cache(maxsize=1024)(fold)
+_checked: set[int] = set()
 
 
 @dataclass(frozen=True, eq=False, kw_only=True)
@@ -89,6 +95,15 @@ def read_tests(row: Row) -> Tests:
     return _read(_values(row))
 
 
+def check_tests(row: Row) -> None:
+    """Raises BadRow. Small data is scanned more than once, so good rows are remembered."""
+    values = _values(row)
+    if (digest := xxhash.xxh3_128_intdigest(pickle.dumps(values))) not in _checked:
+        _parse(values)
+        if len(_checked) < REMEMBERED_ROWS:
+            _checked.add(digest)
+
+
 def cached_tests(row: Row) -> Tests:
     """`read_tests`, with the same object for all responses to a row."""
     return _read_pickled(pickle.dumps(_values(row)))
@@ -96,8 +111,8 @@ def cached_tests(row: Row) -> Tests:
 
 def read_solutions(row: Row) -> tuple[str, list[str]]:
     """The first column that may hold solutions, and its texts."""
-    columns = {fold(name): name for name in row}
-    for column in (columns[fold(name)] for name in SOLUTION_COLUMNS if fold(name) in columns):
+    columns = {_fold(name): name for name in row}
+    for column in (columns[_fold(name)] for name in SOLUTION_COLUMNS if _fold(name) in columns):
         value = _plain(row[column])
         with contextlib.suppress(*UNREADABLE):
             value = _parsed(value)
@@ -116,12 +131,19 @@ def _read_pickled(values: bytes) -> Tests:
 
 
 def _values(row: Row) -> Row:
-    values = {fold(name): _plain(value) for name, value in row.items() if fold(name) in _READ}
+    values = {_fold(name): _plain(value) for name, value in row.items() if _fold(name) in _READ}
     return {name: value for name, value in values.items() if not blank(value) and value != []}
 
 
 def _read(values: Row) -> Tests:
-    groups = ([name for name in group if fold(name) in values] for group in TEST_COLUMNS)
+    found = _parse(values)
+    with warnings.catch_warnings(action="ignore"):
+        return _assertions(found, values) if isinstance(found, str) else found
+
+
+def _parse(values: Row) -> Scripts | Calls | str:
+    """The cases, or the test code. Raises BadRow."""
+    groups = ([name for name in group if _fold(name) in values] for group in TEST_COLUMNS)
     if not (columns := next(filter(None, groups), None)):
         raise BadRow(
             "no tests: the reward code needs a value in 'tests', 'test', 'test_list', "
@@ -138,14 +160,14 @@ def _read(values: Row) -> Tests:
             before = (_parsed(values.get(name, "")) for name in ("testimports", "testsetupcode"))
             more = values.get("test") if column != "test" else None  # as in MBPP+
             after = [more] if isinstance(more, str) and _VERDICT.search(more) else []
-            return _assertions("\n".join(map(_source, (*before, value, *after))), values)
+            return _checked_source("\n".join(map(_source, (*before, value, *after))), values)
     except UNREADABLE as e:
         raise BadRow(f"the tests in '{column}' cannot be read: {e}") from None
 
 
 def _content(column: str, values: Row) -> Any:
     """The column's tests, without what a data set has wrapped around them."""
-    value = _parsed(values[fold(column)])
+    value = _parsed(values[_fold(column)])
     if column == "outputs":
         return {"inputs": _parsed(values.get("inputs")), "outputs": value}
     if column == "private_test_cases" and isinstance(value, str):
@@ -281,17 +303,30 @@ def _with_number_keys(value: Any) -> Any:
     return value
 
 
-def _assertions(source: str, values: Row) -> Assertions:
-    compile(source, "tests.py", "exec", dont_inherit=True)
-    used, bound = _global_names(source)
-    entry_point = values.get("entrypoint", "") if _CHECK.search(source) else ""
-    prelude = _prelude(values.get("prompt")) if "entrypoint" in values else ""
-    if not (isinstance(entry_point, str) and re.fullmatch(r"(\w+(\(\))?(\.\w+)?)?", entry_point)):
+def _checked_source(source: str, values: Row) -> str:
+    code = compile(source, "tests.py", "exec", dont_inherit=True)
+    entry_point = _entry_point(source, values)
+    if not (isinstance(entry_point, str) and _ENTRY_POINT.fullmatch(entry_point)):
         raise ValueError(
             f"'entry_point' is {excerpt(entry_point)}, which is not the name of a function"
         )
+    if entry_point:
+        compile(entry_point, "entry_point", "eval")
     if not (_VERDICT.search(source) or (entry_point and source.count("(") > 1)):
         raise ValueError("they assert nothing, so any program passes")
+    if not code.co_names:
+        raise ValueError("they use no function of the program")
+    return source
+
+
+def _entry_point(source: str, values: Row) -> Any:
+    return values.get("entrypoint", "") if _CHECK.search(source) else ""
+
+
+def _assertions(source: str, values: Row) -> Assertions:
+    used, bound = _global_names(source)
+    entry_point = _entry_point(source, values)
+    prelude = _prelude(values.get("prompt")) if "entrypoint" in values else ""
     free = used - bound
     modules = {n: _MODULES[n] for n in free & _MODULES.keys() if re.search(rf"\b{n}\.", source)}
     names = free - modules.keys() - {"__name__", "__file__"}
@@ -301,12 +336,9 @@ def _assertions(source: str, values: Row) -> Assertions:
     names |= set(re.findall(r"\w+", re.sub(r"#.*|\bas\s+\w+", "", imported)))
     names = names - vars(builtins).keys() or names  # MBPP also asks for a function `sum`
     if entry_point:
-        compile(entry_point, "entry_point", "eval")
         names = {re.split(r"\W", entry_point)[0]}
     elif len(names) == 1 and _CHECK.search(source) and len(re.findall(r"\bcheck\b", source)) == 1:
         (entry_point,) = names  # or nothing would call `check`
-    if not (names or "solution" in source):
-        raise ValueError("they use no function of the program")
     as_judges = "startercode" in values
     names = tuple(sorted(name for name in names if name.isidentifier() and not iskeyword(name)))
     return Assertions(source, entry_point, modules, as_judges, names=names, prelude=prelude)

@@ -16,7 +16,7 @@ import xxhash
 from torchtitan_rl_ft.base.limits import MAX_COLUMNS
 from torchtitan_rl_ft.base.run_format import from_upgrade
 from torchtitan_rl_ft.models.images.marks import marks_in
-from torchtitan_rl_ft.task.data.code_tests import read_tests
+from torchtitan_rl_ft.task.data.code_tests import check_tests
 from torchtitan_rl_ft.task.data.columns import Row, fold
 from torchtitan_rl_ft.task.data.extremes import Extremes
 from torchtitan_rl_ft.task.data.formats import read_records
@@ -266,7 +266,7 @@ class _Scan:
         """Hashes of the prompt, its last user message and the answer. Raises BadRow."""
         prompt, answer = self.layout.extract(row)
         if self._options.with_tests:
-            read_tests(row)
+            check_tests(row)
         if not row.keys() <= self.columns:
             if len(self._source.columns.keys() | row.keys()) > MAX_COLUMNS:
                 raise BadRow(f"the data has more than {MAX_COLUMNS:,} different columns")
