@@ -12,6 +12,7 @@ import importlib
 import itertools
 import os
 import random
+import shlex
 import sys
 import traceback
 from collections.abc import Callable, Iterable
@@ -37,6 +38,7 @@ import operator, random, re, statistics, string, sys, time
 """
 """Those of LiveCodeBench and APPS. The latter also has NumPy."""
 
+_PYTEST_HAS_ENDED = (0, 1, 5)  # all tests have passed, some have failed, there are none
 _SCALARS = frozenset((type(None), bool, int, float, str, bytes))
 _judges_names: dict[str, Any] = {}
 
@@ -180,7 +182,7 @@ class _Tests:
         options = "--import-mode=importlib --assert=plain --capture=sys --tb=no --noconftest"
         options += " -p no:cacheprovider -p no:faulthandler -p no:junitxml --basetemp=.pytest"
         options += f" -c {os.devnull} --rootdir=. --confcutdir=. {TESTS}.py"
-        if pytest.main(options.split(), [self]) not in (0, 1, 5) or self._outcomes:  # 5: no tests
+        if pytest.main(shlex.split(options), [self]) not in _PYTEST_HAS_ENDED or self._outcomes:
             raise RuntimeError("pytest has not run all tests")
 
     def pytest_collection(self) -> None:

@@ -219,4 +219,4 @@ def _remove(folder: str) -> None:
         shutil.rmtree(folder, ignore_errors=True)
     if os.path.exists(folder) and os.listdir(folder):  # its folders are too deep, or closed
         script = 'chmod -R u+rwx "$0"; rm -rf "$0" 2>/dev/null'
-        os.spawnv(os.P_WAIT, "/bin/sh", ["sh", "-c", script, folder])
+        os.waitpid(os.posix_spawn("/bin/sh", ["sh", "-c", script, folder], os.environ), 0)

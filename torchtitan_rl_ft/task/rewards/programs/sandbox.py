@@ -122,7 +122,7 @@ def run_python(
     """
     if not (time_s > 0 and memory_mb > 0):
         raise ValueError(f"time_s and memory_mb must be positive, not {time_s} and {memory_mb}")
-    return run({"source": source}, Limits(time_s, int(memory_mb), sandbox), stdin).result
+    return run({"source": source}, Limits(time_s, round(memory_mb), sandbox), stdin).result
 
 
 def run(
@@ -271,7 +271,7 @@ def _python() -> str:
 def _packages() -> list[str]:
     """With `pip install --user`, NumPy and pytest are in the user's folder."""
     own = [site.getusersitepackages()] if site.ENABLE_USER_SITE else []
-    return list(filter(os.path.isdir, [*own, *site.getsitepackages()]))
+    return [path for path in (*own, *site.getsitepackages()) if os.path.isdir(path)]
 
 
 @functools.cache

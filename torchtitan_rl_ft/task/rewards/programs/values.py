@@ -17,7 +17,7 @@ _DECODERS: dict[str, Callable[[Any], Any]] = {
     "dict": dict,
     "object": lambda _: object(),
 }
-_KINDS = (float, int, complex, list, tuple, set, dict, str, bytes)
+_KINDS: tuple[Any, ...] = (float, int, complex, list, tuple, set, dict, str, bytes)
 
 
 def encode(value: Any, kind: str = "") -> bytes:
