@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import builtins
 import functools
 import marshal
 import operator
@@ -53,8 +52,7 @@ def needs_no_program(tests: Tests, limits: Limits) -> bool:
     stubs = "".join(f"def {name}(*args, **keywords): pass\n" for name in tests.names)
     if "Solution" in tests.names:
         stubs += "class Solution:\n    __getattr__ = lambda *_: lambda *args, **keywords: None\n"
-    has_default = tests.prelude or not vars(builtins).keys().isdisjoint(tests.names)
-    return passes(stubs, tests, limits) or bool(has_default and passes("", tests, limits))
+    return passes(stubs, tests, limits) or passes("", tests, limits)
 
 
 def _verdicts(source: str, tests: Tests, limits: Limits, goes_on: bool) -> Iterator[bool]:
