@@ -3,7 +3,7 @@
 A step is a statement at the top level, or in a block under `if __name__ == "__main__"`. It is a
 "test" if it asserts something, and otherwise "setup". If all tests only compare something with a
 literal, each becomes a "value" step instead, and the literals stay out of the program's process.
-pytest then runs the test functions and classes that no step has run.
+pytest then runs the test functions and classes that no step has run to their end.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ import warnings
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
-from torchtitan_rl_ft.task.data.code_tests import UNREADABLE, Assertions
+from torchtitan_rl_ft.task.data.code_tests import UNREADABLE, Assertions, global_names
 
 _FUNCTIONS = ast.FunctionDef | ast.AsyncFunctionDef
 _DEFINITIONS = _FUNCTIONS | ast.ClassDef
@@ -43,17 +43,16 @@ def _steps(tests: Assertions) -> Steps:
     if tests.entry_point:
         body = _with_check(body, tests.entry_point)
     nodes = [node for statement in body for node in ast.walk(statement)]
-    used = {node.id for node in nodes if isinstance(node, ast.Name)}
+    used, _ = global_names(tests.source)
     functions = [node for node in body if isinstance(node, _FUNCTIONS)]
-    classes = [node for node in body if isinstance(node, ast.ClassDef)]
-    collected = [f.name for f in functions if f.name.startswith("test") and f.name not in used]
-    if any(_is_test_method(node) for each in classes for node in each.body):
-        collected += [each.name for each in classes]
+    collected = _collected(body, used)
     own = {f.name for f in functions if _asserts(f.body, set())}
     for f in functions:  # such as a `run_tests` that nothing calls
-        is_plain = isinstance(f, ast.FunctionDef) and not (f.args.args or f.decorator_list)
-        if is_plain and f.name not in (*used, *collected) and _asserts(f.body, own):
+        if _is_plain(f) and f.name not in (*used, *collected) and _asserts(f.body, own):
             body += ast.parse(f"{f.name}()").body
+    for f in filter(_is_plain, _global_nodes(body)):
+        if f.name in used and f.name in collected:
+            f.body += ast.parse(f"__finished__({f.name!r})").body
     are_tests = [_asserts([node], own) for node in body]
     if not (collected or any(are_tests)):
         are_tests[-1] = True
@@ -122,23 +121,53 @@ def _with_check(body: list[ast.stmt], entry_point: str) -> list[ast.stmt]:
     return [*first, *body, *ast.parse(call).body]
 
 
-def _is_test_method(node: ast.stmt) -> bool:
-    return isinstance(node, _FUNCTIONS) and node.name.startswith(("test", "runTest"))
+def _collected(body: list[ast.stmt], used: set[str]) -> list[str]:
+    """The names in which pytest looks for tests. Empty if it would find none."""
+    calls = (node.value for node in body if isinstance(node, ast.Expr))
+    called = {getattr(call.func, "id", "") for call in calls if isinstance(call, ast.Call)}
+    names, has_tests = [], False
+    for node in _global_nodes(body):
+        if isinstance(node, ast.ClassDef):
+            names.append(node.name)
+            has_tests |= any(map(_shows_tests, ast.walk(node)))
+        elif isinstance(node, ast.Name) and node.id not in used:  # as in `test_a = make(1)`
+            names.append(node.id)
+        elif isinstance(node, _FUNCTIONS) and node.name.startswith("test"):
+            is_helper = node.name in used and node.args.args and not node.decorator_list
+            if not (is_helper or node.name in called):
+                names.append(node.name)
+                has_tests = True
+    return names if has_tests else []
+
+
+def _global_nodes(body: list[Any]) -> Iterator[Any]:
+    """All nodes, without the contents of functions and classes."""
+    for node in body:
+        yield node
+        if not isinstance(node, _DEFINITIONS):
+            yield from _global_nodes([*ast.iter_child_nodes(node)])
+
+
+def _is_plain(node: ast.AST) -> bool:
+    return isinstance(node, ast.FunctionDef) and not (node.args.args or node.decorator_list)
+
+
+def _shows_tests(node: ast.AST) -> bool:
+    """Whether a class with this node has tests."""
+    if isinstance(node, _FUNCTIONS):
+        return node.name.startswith(("test", "runTest"))
+    return getattr(node, "attr", getattr(node, "id", "")) == "TestCase"
 
 
 def _asserts(body: list[Any], functions: set[str]) -> bool:
     """Whether running these nodes can assert something, also by one of the `functions`."""
-    for node in body:
+    for node in _global_nodes(body):
         called = ""
         if isinstance(node, ast.Call):
             called = getattr(node.func, "id", "") or getattr(node.func, "attr", "")
         if isinstance(node, ast.Assert | ast.Raise) or called in functions:
             return True
         if called.startswith(("assert", "raises")):
-            return True
-        if not isinstance(node, _DEFINITIONS) and _asserts(
-            [*ast.iter_child_nodes(node)], functions
-        ):
             return True
     return False
 

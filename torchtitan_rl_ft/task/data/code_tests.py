@@ -324,7 +324,7 @@ def _entry_point(source: str, values: Row) -> Any:
 
 
 def _assertions(source: str, values: Row) -> Assertions:
-    used, bound = _global_names(source)
+    used, bound = global_names(source)
     entry_point = _entry_point(source, values)
     prelude = _prelude(values.get("prompt")) if "entrypoint" in values else ""
     free = used - bound
@@ -344,7 +344,7 @@ def _assertions(source: str, values: Row) -> Assertions:
     return Assertions(source, entry_point, modules, as_judges, names=names, prelude=prelude)
 
 
-def _global_names(source: str) -> tuple[set[str], set[str]]:
+def global_names(source: str) -> tuple[set[str], set[str]]:
     """The global names that the code uses, and those that it binds."""
     used, bound = set(), set()
     tables = [top := symtable.symtable(source, "tests.py", "exec")]
@@ -352,8 +352,10 @@ def _global_names(source: str) -> tuple[set[str], set[str]]:
         tables += table.get_children()
         for symbol in table.get_symbols():
             if table is top or symbol.is_global():
-                is_bound = symbol.is_assigned() or symbol.is_imported()
-                (bound if is_bound else used).add(symbol.get_name())
+                if symbol.is_referenced():
+                    used.add(symbol.get_name())
+                if symbol.is_assigned() or symbol.is_imported():
+                    bound.add(symbol.get_name())
     return used, bound
 
 

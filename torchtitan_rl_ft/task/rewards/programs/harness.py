@@ -99,6 +99,7 @@ class _Tests:
             start_clock,
         )
         self._outcomes: dict[str, bytes] = {}
+        self._finished: set[str] = set()
         self._has_met_a_cheat, self._inspected = False, 0
 
     def run(self) -> NoReturn:
@@ -130,7 +131,7 @@ class _Tests:
             tests = _module(TESTS, f"{TESTS}.py")
         sys.modules["__main__"] = sys.modules[TESTS] = tests
         scope = vars(tests)
-        scope.update(__name__="__main__", __honest__=self._honest)
+        scope.update(__name__="__main__", __honest__=self._honest, __finished__=self._finished.add)
         for name, module in job.get("modules", {}).items():
             if name not in scope:
                 with contextlib.suppress(ImportError):
@@ -189,9 +190,9 @@ class _Tests:
         self._run_steps()
 
     def pytest_pycollect_makeitem(self, collector: Any, name: str) -> list[Any] | None:
-        """Leave out the program's own tests, and those that a step has run."""
-        is_global = collector.obj is sys.modules[TESTS]
-        return [] if is_global and name not in self._job["collected"] else None
+        """Leave out the program's own tests, and those that a step has run to their end."""
+        is_due = name in self._job["collected"] and name not in self._finished
+        return None if is_due or collector.obj is not sys.modules[TESTS] else []
 
     def pytest_collection_finish(self, session: Any) -> None:
         self._outcomes = {item.nodeid: b"" for item in session.items}
