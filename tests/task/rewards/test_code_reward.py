@@ -326,6 +326,7 @@ SECOND_TESTS = {
     "inner class": "class TestA:\n class TestB:\n  def test(self): assert f(21) == 42",
     "added method": "import unittest\nclass C(unittest.TestCase): pass\n"
     "C.test = lambda self: self.assertEqual(f(21), 42)",
+    "async": "import pytest\n@pytest.mark.asyncio\nasync def test(capsys): assert f(21) == 42",
     "class": "class TestF:\n    def test(self):\n        assert f(21) == 42",
     "unittest": CASE.format("self.assertEqual(f(21), 42)") + "unittest.main()",
     "subtest": CASE.format("with self.subTest(): self.assertEqual(f(21), 42)"),

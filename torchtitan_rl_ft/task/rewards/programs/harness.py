@@ -9,6 +9,7 @@ from __future__ import annotations
 import builtins
 import contextlib
 import importlib
+import inspect
 import itertools
 import os
 import random
@@ -196,6 +197,16 @@ class _Tests:
 
     def pytest_collection_finish(self, session: Any) -> None:
         self._outcomes = {item.nodeid: b"" for item in session.items}
+
+    def pytest_pyfunc_call(self, pyfuncitem: Any) -> bool | None:
+        """Run an async test, which pytest leaves to plug-ins."""
+        if not inspect.iscoroutinefunction(test := pyfuncitem.obj):
+            return None
+        import asyncio
+
+        names = inspect.signature(test).parameters
+        asyncio.run(test(**{k: v for k, v in pyfuncitem.funcargs.items() if k in names}))
+        return True
 
     def pytest_runtest_logreport(self, report: Any) -> None:
         if report.failed or (report.skipped and not self._job["may_skip"]):
