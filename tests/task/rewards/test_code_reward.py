@@ -356,6 +356,7 @@ def test_every_test_of_a_row_runs(second):
         ROWS["literals"],
         ROWS["calls"],
         SCRIPT,
+        {"test": "import pytest\nif f(20) != 40: raise pytest.fail()\nassert f(21) == 42"},
         {"test": "def check(g):\n assert g(21) == 42\n assert g(20) == 40", "entry_point": "f"},
         {"test": "def test_a(): assert f(21) == 42\ndef test_b(): assert f(20) == 40"},
     ],

@@ -149,7 +149,7 @@ class _Tests:
                     line = values.encode(eval(code, scope), argument)
                 else:
                     line = self._call(code, argument)
-            except Exception:  # a failed test
+            except BaseException:  # a failed test; pytest's own failures are no Exception
                 line = FAILED
             self._say(line)
 
