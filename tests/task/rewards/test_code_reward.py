@@ -315,6 +315,7 @@ SECOND_TESTS = {
     "function": "def test_more():\n    assert f(21) == 42",
     "other function": "def run_all():\n    assert f(21) == 42",
     "called function": "def test_at(x):\n    assert f(x) == 2 * x\ntest_at(21)",
+    "typed check": "def check(g: dict[int, int]):\n    assert g(21) == 42",
     "check": "def check(g):\n    assert g(21) == 42",
     "main": "def test_more():\n    assert f(21) == 42\ndef main():\n    test_more()",
     "local name": "def test_x(tmp_path):\n    test_x = 21\n    assert f(test_x) == 42",

@@ -47,7 +47,7 @@ _READ = {fold(name) for group in (*TEST_COLUMNS, _OTHERS.split()) for name in gr
 _DEFINITIONS = ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef
 _MODULES = {name: name for name in (*sys.stdlib_module_names, "numpy", "pytest")} | {"np": "numpy"}
 _VERDICT = re.compile(r"assert|raise|\.fail|exit\(")
-_CHECK = re.compile(r"^def check\(\s*\w+\s*(:[^,)]*)?(,[^,)]*=|,?\s*\))", re.M)
+_CHECK = re.compile(r"^def check\(\s*\w+\s*(:[^,)[]*(\[[^:]*\][^,)]*)?)?(,[^,)]*=|,?\s*\))", re.M)
 _ENTRY_POINT = re.compile(r"(\w+(\(\))?(\.\w+)?)?")
 _FROM_PROGRAM = re.compile(r"^\s*from solution import\s+(\([^)]*|.*)|\bsolution\.(\w+)", re.M)
 _PYTHON_3 = 3  # among the languages of CodeContests
