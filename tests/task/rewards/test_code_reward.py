@@ -323,6 +323,8 @@ SECOND_TESTS = {
     "only listed": "def test_more(): assert f(21) == 42\nALL = [test_more]",
     "caught": "def test_more(): assert f(21) == 42\ntry: test_more()\nexcept Exception: pass",
     "only once": "a = [21]\ndef test_a(): assert f(a.pop()) == 42\nfor t in [test_a]: t()",
+    "argument": "def test_g(): raise KeyError\nassert test_g and f(21) == 42",
+    "decorated": "@(lambda g: g)\ndef test_g(x): return f(x)\nassert test_g(21) == 42",
     "assigned": "def test_a(): pass\ndef more(x=21): assert f(x) == 42\ntest_b = more",
     "inner class": "class TestA:\n class TestB:\n  def test(self): assert f(21) == 42",
     "added method": "import unittest\nclass C(unittest.TestCase): pass\n"

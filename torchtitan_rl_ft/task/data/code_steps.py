@@ -14,7 +14,7 @@ import functools
 import re
 import warnings
 from collections.abc import Iterator
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeGuard
 
 from torchtitan_rl_ft.task.data.code_tests import UNREADABLE, Assertions, global_names
 
@@ -45,8 +45,8 @@ def _steps(tests: Assertions) -> Steps:
     nodes = [node for statement in body for node in ast.walk(statement)]
     used, _ = global_names(tests.source)
     functions = [node for node in body if isinstance(node, _FUNCTIONS)]
-    collected = _collected(body, used)
     own = {f.name for f in functions if _asserts(f.body, set())}
+    collected = _collected(body, used, own)
     for f in functions:  # such as a `run_tests` that nothing calls
         if _is_plain(f) and f.name not in (*used, *collected) and _asserts(f.body, own):
             body += ast.parse(f"{f.name}()").body
@@ -121,7 +121,7 @@ def _with_check(body: list[ast.stmt], entry_point: str) -> list[ast.stmt]:
     return [*first, *body, *ast.parse(call).body]
 
 
-def _collected(body: list[ast.stmt], used: set[str]) -> list[str]:
+def _collected(body: list[ast.stmt], used: set[str], asserting: set[str]) -> list[str]:
     """The names in which pytest looks for tests. Empty if it would find none."""
     calls = (node.value for node in body if isinstance(node, ast.Expr))
     called = {getattr(call.func, "id", "") for call in calls if isinstance(call, ast.Call)}
@@ -133,8 +133,11 @@ def _collected(body: list[ast.stmt], used: set[str]) -> list[str]:
         elif isinstance(node, ast.Name) and node.id not in used:  # as in `test_a = make(1)`
             names.append(node.id)
         elif isinstance(node, _FUNCTIONS) and node.name.startswith("test"):
-            is_helper = node.name in used and node.args.args and not node.decorator_list
-            if not (is_helper or node.name in called):
+            # One that the tests use may be a helper, or an argument that raises on purpose.
+            checks = [n for n in _global_nodes(node.body) if isinstance(n, ast.Assert | ast.Call)]
+            is_marked = any("mark." in ast.unparse(each) for each in node.decorator_list)
+            is_test = is_marked or (_is_plain(node) and _asserts(checks, asserting))
+            if node.name not in used or (is_test and node.name not in called):
                 names.append(node.name)
                 has_tests = True
     return names if has_tests else []
@@ -148,7 +151,7 @@ def _global_nodes(body: list[Any]) -> Iterator[Any]:
             yield from _global_nodes([*ast.iter_child_nodes(node)])
 
 
-def _is_plain(node: ast.AST) -> bool:
+def _is_plain(node: ast.AST) -> TypeGuard[ast.FunctionDef]:
     return isinstance(node, ast.FunctionDef) and not (node.args.args or node.decorator_list)
 
 
