@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import math
 import os
 import shutil
 import socket
@@ -297,6 +298,18 @@ async def test_the_keys_reach_the_workers_and_the_usual_timeout_does_not_apply()
         assert [score.value for score in judged.scores["code"]] == [1, 0]
         assert rewards.sets[0].workers.settings.workers == len(os.sched_getaffinity(0))
         assert [each.workers.settings.timeout_s for each in rewards.sets] == [60, 30]
+    finally:
+        await rewards.close()
+
+
+async def test_no_other_reward_trains_on_a_row_that_needs_no_program():
+    rewards = await open_rewards(resolve(["--rl.reward=code,exact_match"]), context(), pytest.fail)
+    try:
+        prompts = (
+            Prompt("1>", "1", columns={"tests": t}) for t in ("assert f()", "assert not f()")
+        )
+        good, bad = [await rewards.judge(p, [Response("1", [], "stop")]) for p in prompts]
+        assert good.rewards == [1] and math.isnan(bad.rewards[0])
     finally:
         await rewards.close()
 

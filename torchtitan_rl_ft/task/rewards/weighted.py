@@ -118,6 +118,7 @@ class WeightedRewards:
 
         A function that returns None for a response is left out of that sum. The reward is NaN if
         all functions return None, or if one of them fails. The caller then applies `Score.penalty`.
+        It is also NaN if `code` returns None, since no function may train on such a row.
 
         Args:
             prompt: The prompt of the responses.
@@ -143,7 +144,11 @@ class WeightedRewards:
                 by_spec |= of_set[i]
             rows.append([by_spec.get(term.spec, Score()) for term in self.terms])
         weights = [term.weight for term in self.terms]
-        rewards = [weighted_sum(row, weights) for row in rows]
+        needed = [n for n, term in enumerate(self.terms) if term.spec == CODE]
+        rewards = [
+            math.nan if any(row[n].value is None for n in needed) else weighted_sum(row, weights)
+            for row in rows
+        ]
         if self._optional and not held_out and not any(map(math.isfinite, rewards)):
             rewards = [math.nan if any(score.error for score in row) else 0.0 for row in rows]
         return Judged(rewards, {t.name: [row[n] for row in rows] for n, t in enumerate(self.terms)})
