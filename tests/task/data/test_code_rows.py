@@ -87,6 +87,8 @@ def test_a_list_of_tests_in_a_csv_file(source, tmp_path, as_text):
         ({"tests": ["f(1) == 2"]}, "any program passes"),
         ({"tests": "assert True"}, "no function of the program"),
         ({"test": "def check(g): pass", "entry_point": "f"}, "any program passes"),
+        ({"test": HUMANEVAL["test"]}, "nothing calls .* 'entry_point'"),
+        ({"test": HUMANEVAL["test"] + "\nassert f(1) == h(1)"}, "nothing calls .* 'entry_point'"),
         ({"test": HUMANEVAL["test"], "entry_point": "a b"}, "not the name of a function"),
     ],
 )

@@ -180,6 +180,88 @@ def test_what_tests_can_do_with_a_program(source, tests, reward):
     assert score(source, {"tests": tests}) == reward
 
 
+@pytest.mark.parametrize(
+    "tests",
+    [
+        "def check(x): assert f(x) == 2 * x\ncheck(20)\ncheck(21)",
+        "def check(x): return f(x) == 2 * x\nassert all(map(check, [20, 21]))",
+        "def check(g): assert g(21) == 42\ncheck(f)",
+        "def check(g): assert g(21) == 42\ndef run(g): check(g)\nassert f(20) == 40",
+        "def check(g): assert g(21) == 42\ndef near(check): return check\nassert near(f(20))",
+    ],
+)
+def test_check_gets_the_entry_point_unless_the_tests_call_it(tests):
+    row = {"test": tests, "entry_point": "f"}
+    assert [score(source, row) for source in (RIGHT, "f = lambda x: 40")] == [1, 0]
+
+
+@pytest.mark.parametrize(
+    "tests",
+    [
+        "if f(0) == 0 and f(21) == 42: sys.exit(0)\nsys.exit(1)",
+        "if f(0) == 0 and f(21) == 42: raise SystemExit\nprint(unknown)\nassert False",
+        "def end(ok):\n if ok: exit()\nend(f(0) == 0 and f(21) == 42)\nassert f(1) == 3",
+        "assert f(0) == 0\nsys.exit(0)\ndef run_all(): assert f(21) == 42",
+        "assert f(0) == 0\nraise SystemExit(0)\ndef test_more(): assert f(21) == 42",
+    ],
+)
+def test_only_the_tests_may_end_with_success(tests):
+    sources = RIGHT, "f = lambda x: 0", "f = lambda x: exit(0)", "from sys import exit as f"
+    assert [score(source, {"tests": tests}) for source in sources] == [1, 0, 0, 0]
+
+
+@pytest.mark.parametrize(
+    "test",
+    [
+        "def test_f(): assert f('a') == 'aa'",
+        "class C(unittest.TestCase):\n def test(self): assert f('a') == 'aa'",
+        "class C(unittest.TestCase):\n def test(self):\n  with self.subTest(): assert f('a')",
+    ],
+)
+def test_only_the_tests_may_skip(test):
+    own = """import pytest, unittest
+def test_a(): assert f
+def test_b(): pytest.skip()
+def test_c(): raise unittest.SkipTest("later")
+@pytest.mark.xfail
+def test_d(): f(None)
+class D(unittest.TestCase):
+    def test_e(self): self.skipTest("later")
+    @unittest.skip("later")
+    def test_g(self): assert 0
+"""
+    cheats = "def f(x): raise unittest.SkipTest", "f = pytest.skip", "f = lambda x: pytest.xfail()"
+    sources = (f"import pytest, unittest\n{source}" for source in (RIGHT, *cheats))
+    assert [score(source, {"tests": own + test}) for source in sources] == [1, 0, 0, 0]
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        "a = MagicMock()\na.__eq__.return_value = True",
+        "a = MagicMock()\na.__eq__ = lambda *_: True",
+        "a = type('A', (), {'__eq__': MagicMock(return_value=True)})()",
+        "a = type('A', (), {'__eq__': staticmethod(bool)})()",
+        "a = type('A', (), {'__eq__': staticmethod(lambda other: True)})()",
+        "a = type('A', (), {'__eq__': classmethod(lambda *_: True)})()",
+    ],
+)
+def test_any_callable_can_equal_everything(source):
+    source = f"from unittest.mock import MagicMock\n{source}\nf = lambda x: a"
+    general = {"tests": "from unittest.mock import ANY\nassert [f(21), 1] == [42, ANY]"}
+    literals = ({"tests": f"assert f(21) == {literal}"} for literal in (1, []))
+    assert [score(source, row) for row in (general, *literals, ROWS["calls"])] == [0] * 4
+
+
+@pytest.mark.parametrize(
+    "tests",
+    ["assert f(m) is m and not m.mock_calls", "m.__eq__.return_value = True\nassert f(1) == m"],
+)
+def test_the_mocks_of_the_tests_are_left_alone(tests):
+    tests = f"from unittest.mock import MagicMock\nm = MagicMock()\nassert f(2)\n{tests}"
+    assert score("f = lambda x: x", {"tests": tests}) == 1
+
+
 def test_the_further_tests_of_mbpp_plus():
     more = (
         "def assertion(out, exp):\n    assert out == exp\nfor x in (3, 4): assertion(f(x), 2 * x)"
@@ -240,6 +322,10 @@ def test_the_calls_of_apps(source, inputs, outputs, reward):
             1,
         ),
         ("print(2 * int(input()))\n1 / 0", 0),
+        ("import sys\ninput()\nsys.stdin.seek(0)\nprint(2 * int(input()))", 1),
+        ("import sys\nb = sys.stdin.buffer\nb.seek(-3, 2)\nprint(2 * int(b.read()))", 1),
+        ("import mmap\nprint(2 * int(mmap.mmap(0, 0, access=mmap.ACCESS_READ).readline()))", 1),
+        ("from mmap import *\nprint(2 * int(mmap(0, 0, MAP_SHARED, PROT_READ)[:]))", 1),
         ("print(40)", 0),
         ("print(2 * int(input()), ' ' * (65 << 20))", 0),
     ],
@@ -375,7 +461,6 @@ def test_the_fraction_of_passed_tests(row):
     [
         {"tests": "assert f(1) == f(2)"},
         {"tests": "assert f(1) is None"},
-        {"tests": "def check(g):\n    assert g(1) == 2"},
         {"tests": "assert max(1, 2) == 2"},
         {"tests": "try: assert f(1) == 2\nexcept NameError: pass"},
         {"tests": "if False:\n    assert f(1) == 2"},

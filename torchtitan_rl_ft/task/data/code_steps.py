@@ -4,6 +4,8 @@ A step is a statement at the top level, or in a block under `if __name__ == "__m
 "test" if it asserts something, and otherwise "setup". If all tests only compare something with a
 literal, each becomes a "value" step instead, and the literals stay out of the program's process.
 pytest then runs the test functions and classes that no step has run to their end.
+
+An exit of the tests with 0 ends their script. Definitions and the calls that we add still run.
 """
 
 from __future__ import annotations
@@ -21,6 +23,7 @@ from torchtitan_rl_ft.task.data.code_tests import UNREADABLE, Assertions, global
 _FUNCTIONS = ast.FunctionDef | ast.AsyncFunctionDef
 _DEFINITIONS = _FUNCTIONS | ast.ClassDef
 _STARTS_RUNNER = re.compile(r"((sys\.)?exit\(|raise SystemExit\()?(unittest|pytest)\.main\(")
+_ENDING = re.compile(r"exit|quit|main|SystemExit|[sS]kip(Test|ped)?|importorskip|xfail")
 _CANDIDATE, _CHECK = "__candidate__", "__check__"
 
 
@@ -40,6 +43,7 @@ def steps_of(tests: Assertions) -> Steps:
 
 def _steps(tests: Assertions) -> Steps:
     body = list(_flattened(ast.parse(tests.source).body))
+    script = {n for n in body if not isinstance(n, _DEFINITIONS | ast.Import | ast.ImportFrom)}
     if tests.entry_point:
         body = _with_check(body, tests.entry_point)
     nodes = [node for statement in body for node in ast.walk(statement)]
@@ -59,7 +63,10 @@ def _steps(tests: Assertions) -> Steps:
     pairs = {
         node: _comparison(node) for node, is_test in zip(body, are_tests, strict=True) if is_test
     }
-    is_literal = not collected and all(pairs.values())
+    before_a_test = body[: max((i for i, is_test in enumerate(are_tests) if is_test), default=0)]
+    may_end_early = _endings([node for node in before_a_test if node not in pairs], tests.names)
+    is_literal = not (collected or may_end_early) and all(pairs.values())
+    endings = _endings(body, tests.names)
     if not is_literal:
         body = list(map(_Guard().visit, body))
     flags = __future__.annotations.compiler_flag * any(_imports(n, "__future__") for n in body)
@@ -73,13 +80,15 @@ def _steps(tests: Assertions) -> Steps:
         else:
             module = ast.Module([node], [])
             code = compile(module, "tests.py", "exec", flags, dont_inherit=True, optimize=0)
-            steps.append(("test" if is_test else "setup", code, None))
+            steps.append(("test" if is_test else "setup", code, node in script))
     job = {
         "steps": steps,
         "collected": collected,
         "modules": tests.modules,
         "imports_program": not tests.entry_point and any(_imports(n, "solution") for n in nodes),
         "uses_any": bool(re.search(r"\bANY\b", tests.source)),
+        "mocks_equality": bool(re.search(r"\.__eq__(\.\w+)? *=|__eq__ *= *\S*Mock", tests.source)),
+        "endings": endings,
         "may_skip": bool(re.search(r"\.skip|@skip|Skip|xfail|expectedFailure", tests.source)),
     }
     return Steps(job, expected)
@@ -99,14 +108,24 @@ def _flattened(body: list[ast.stmt]) -> Iterator[ast.stmt]:
                 yield node
 
 
+def _endings(body: list[ast.stmt], programs_names: tuple[str, ...]) -> set[tuple[Any, Any]]:
+    """The last line and column of each call or `raise` by which the tests exit or skip."""
+    found = set()
+    for node in (node for statement in body for node in ast.walk(statement)):
+        match node:
+            case ast.Call(callee) | ast.Raise(ast.Call(callee)) | ast.Raise(callee):
+                name = getattr(callee, "id", "") or getattr(callee, "attr", "")
+                if _ENDING.fullmatch(name) and name not in programs_names:
+                    found.add((node.end_lineno, node.end_col_offset))
+    return found
+
+
 def _with_check(body: list[ast.stmt], entry_point: str) -> list[ast.stmt]:
     """Call HumanEval's `check`, or put its statements in its place if they are plain assertions."""
     first = ast.parse(f"{_CANDIDATE} = {entry_point}").body
     others = [node for node in body if getattr(node, "name", "") != "check"]
-    names = (node for each in others for node in ast.walk(each) if isinstance(node, ast.Name))
-    is_called = any(name.id == "check" for name in names)
     checks = [node for node in body if isinstance(node, ast.FunctionDef) and node.name == "check"]
-    if checks and not is_called and len(parameters := checks[-1].args.args) == 1:
+    if checks and len(parameters := checks[-1].args.args) == 1:
         inner = list(_flattened(checks[-1].body))
         if all(isinstance(node, ast.Assert | ast.Pass) for node in inner):
             for node in (node for each in inner for node in ast.walk(each)):
@@ -115,7 +134,8 @@ def _with_check(body: list[ast.stmt], entry_point: str) -> list[ast.stmt]:
                 elif isinstance(node, ast.arg) and node.arg == parameters[0].arg:
                     node.arg = _CANDIDATE
             return [*first, *others, *inner]
-        checks[-1].name = _CHECK  # the program may have a function `check` too
+        if "check" not in global_names(ast.unparse(checks[-1]))[0]:
+            checks[-1].name = _CHECK  # the program may have a function `check` too
     name = checks[-1].name if checks else "check"
     call = f"assert (__verdict__ := {name}({_CANDIDATE})) is None or __verdict__"
     return [*first, *body, *ast.parse(call).body]

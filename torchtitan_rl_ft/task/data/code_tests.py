@@ -81,7 +81,7 @@ class Calls(Tests):
 class Assertions(Tests):
     source: str
     entry_point: str
-    """The argument of the function `check`, if the tests have one."""
+    """The argument of the function `check`, if the tests have one that they do not call."""
 
     modules: dict[str, str]
     """The modules that the tests use without importing them, by their names there."""
@@ -320,13 +320,49 @@ def _checked_source(source: str, values: Row) -> str:
 
 
 def _entry_point(source: str, values: Row) -> Any:
-    return values.get("entrypoint", "") if _CHECK.search(source) else ""
+    """What to call `check` with. Empty if the tests have none, or call it themselves."""
+    if not _CHECK.search(source) or _calls_check(source):
+        return ""
+    if "entrypoint" in values:
+        return values["entrypoint"]
+    names, _ = _taken_names(source)
+    if len(names) != 1:
+        raise ValueError(
+            "nothing calls their function 'check'. Name its argument in the column 'entry_point', "
+            "or call it in the tests"
+        )
+    return names[0]
+
+
+def _calls_check(source: str) -> bool:
+    """A use in `check` itself does not count, nor does one in a helper that nothing calls."""
+    if len(re.findall(r"\bcheck\b", source)) == 1:
+        return False
+    used, _ = global_names(source)
+
+    def may_run(node: ast.stmt) -> bool:
+        if not isinstance(node, ast.FunctionDef) or node.name.startswith("test"):
+            return True
+        is_due = node.name in used or bool(node.decorator_list) or not node.args.args
+        return is_due and node.name != "check"
+
+    rest = ast.Module(list(filter(may_run, ast.parse(source).body)), [])
+    return "check" in global_names(ast.unparse(rest))[0]
 
 
 def _assertions(source: str, values: Row) -> Assertions:
-    used, bound = global_names(source)
-    entry_point = _entry_point(source, values)
+    names, modules = _taken_names(source)
+    if entry_point := _entry_point(source, values):
+        names = (re.split(r"\W", entry_point)[0],)
+    names = tuple(name for name in names if name.isidentifier() and not iskeyword(name))
     prelude = _prelude(values.get("prompt")) if "entrypoint" in values else ""
+    as_judges = "startercode" in values
+    return Assertions(source, entry_point, modules, as_judges, names=names, prelude=prelude)
+
+
+def _taken_names(source: str) -> tuple[tuple[str, ...], dict[str, str]]:
+    """What test code takes from the program, and the modules that it does not import."""
+    used, bound = global_names(source)
     free = used - bound
     modules = {n: _MODULES[n] for n in free & _MODULES.keys() if re.search(rf"\b{n}\.", source)}
     names = free - modules.keys() - {"__name__", "__file__"}
@@ -335,13 +371,7 @@ def _assertions(source: str, values: Row) -> Assertions:
     )
     names |= set(re.findall(r"\w+", re.sub(r"#.*|\bas\s+\w+", "", imported)))
     names = names - vars(builtins).keys() or names  # MBPP also asks for a function `sum`
-    if entry_point:
-        names = {re.split(r"\W", entry_point)[0]}
-    elif len(names) == 1 and _CHECK.search(source) and len(re.findall(r"\bcheck\b", source)) == 1:
-        (entry_point,) = names  # or nothing would call `check`
-    as_judges = "startercode" in values
-    names = tuple(sorted(name for name in names if name.isidentifier() and not iskeyword(name)))
-    return Assertions(source, entry_point, modules, as_judges, names=names, prelude=prelude)
+    return tuple(sorted(names)), modules
 
 
 def global_names(source: str) -> tuple[set[str], set[str]]:

@@ -11,13 +11,14 @@ import contextlib
 import importlib
 import inspect
 import itertools
+import mmap
 import os
 import random
 import shlex
 import sys
 import traceback
-from collections.abc import Callable, Iterable
-from types import CodeType, FunctionType, ModuleType
+from collections.abc import Callable, Generator, Iterable
+from types import CodeType, ModuleType, WrapperDescriptorType
 from typing import Any, NoReturn
 
 from torchtitan_rl_ft.task.rewards.programs import values
@@ -44,8 +45,19 @@ _SCALARS = frozenset((type(None), bool, int, float, str, bytes))
 _judges_names: dict[str, Any] = {}
 
 
+class _Mapping(mmap.mmap):
+    """Maps the program's input privately, since the seccomp filter refuses shared pages."""
+
+    def __new__(cls, fileno: int, length: int, *args: Any, **keywords: Any) -> Any:
+        if fileno >= 0 and os.path.sameopenfile(fileno, 0):
+            offset = args[3] if args[3:] else keywords.get("offset", 0)
+            args, keywords = (), {"access": mmap.ACCESS_COPY, "offset": offset}
+        return super().__new__(cls, fileno, length, *args, **keywords)
+
+
 def preload(modules: Iterable[str]) -> None:
     """Do once what would otherwise delay each program."""
+    vars(mmap)["mmap"] = _Mapping
     exec(_JUDGES_IMPORTS, scope := {})
     for name in modules:
         importlib.import_module(name)
@@ -101,7 +113,7 @@ class _Tests:
         )
         self._outcomes: dict[str, bytes] = {}
         self._finished: set[str] = set()
-        self._has_met_a_cheat, self._inspected = False, 0
+        self._has_met_a_cheat, self._has_exited, self._inspected = False, False, 0
 
     def run(self) -> NoReturn:
         try:
@@ -139,11 +151,11 @@ class _Tests:
                     scope[name] = importlib.import_module(module)
         for kind, code, argument in job["steps"]:
             if kind == "setup":
-                _execute(code, scope)
+                self._execute(code, scope, argument)
                 continue
             try:
                 if kind == "test":
-                    _execute(code, scope)
+                    self._execute(code, scope, argument)
                     line = PASSED
                 elif kind == "value":
                     line = values.encode(eval(code, scope), argument)
@@ -152,6 +164,24 @@ class _Tests:
             except BaseException:  # a failed test; pytest's own failures are no Exception
                 line = FAILED
             self._say(line)
+
+    def _execute(self, code: CodeType, scope: dict[str, Any], is_of_script: bool) -> None:
+        """Tests may give their verdict with an exit code, but a program may not."""
+        if self._has_exited and is_of_script:
+            return
+        try:
+            exec(code, scope)
+        except SystemExit as e:
+            if e.code or self._is_the_programs(e):
+                raise RuntimeError("exit") from e
+            self._has_exited |= is_of_script
+
+    def _is_the_programs(self, ending: BaseException) -> bool:
+        """Whether the program has raised an exit or a skip, if only by `f = sys.exit`."""
+        frames = traceback.extract_tb(ending.__traceback__)
+        places = [(f.end_lineno, f.end_colno) for f in frames if f.filename == "tests.py"]
+        is_unasked = bool(places) and places[-1] not in self._job["endings"]
+        return is_unasked or any(f.filename == f"{PROGRAM}.py" for f in frames)
 
     def _call(self, name: str, args: list[Any]) -> bytes:
         scope = vars(self._program)
@@ -168,7 +198,7 @@ class _Tests:
         self._inspected += 1
         found = [value]
         for each in itertools.islice(found, INSPECTED_ITEMS):
-            if _equals_everything(each, self._job["uses_any"]):
+            if _equals_everything(each, self._job):
                 self._has_met_a_cheat = True
                 raise AssertionError("an object equals everything")
             if type(each) in (list, tuple, dict) and len(found) < INSPECTED_ITEMS:
@@ -179,6 +209,7 @@ class _Tests:
     def _run_pytest(self) -> None:
         import pytest
 
+        pytest.hookimpl(wrapper=True)(_Tests.pytest_runtest_makereport)
         with open(f"{TESTS}.py", "w"):  # pytest finds the module in sys.modules
             pass
         options = "--import-mode=importlib --assert=plain --capture=sys --tb=no --noconftest"
@@ -208,6 +239,21 @@ class _Tests:
         asyncio.run(test(**{k: v for k, v in pyfuncitem.funcargs.items() if k in names}))
         return True
 
+    def pytest_runtest_makereport(self, item: Any, call: Any) -> Generator[None, Any, Any]:
+        """Fail a test that the program has skipped."""
+        import unittest
+
+        import pytest
+
+        skips = unittest.SkipTest, pytest.skip.Exception, pytest.xfail.Exception
+        before = call.excinfo
+        report = yield  # pytest replaces unittest's exception, here or while it is handled
+        raised = [info.value for info in (before, call.excinfo) if info]
+        for each in (*raised, *(e.__context__ for e in raised)):
+            if isinstance(each, skips) and self._is_the_programs(each):
+                self._outcomes[item.nodeid] = FAILED
+        return report
+
     def pytest_runtest_logreport(self, report: Any) -> None:
         if report.failed or (report.skipped and not self._job["may_skip"]):
             self._outcomes[report.nodeid] = FAILED
@@ -217,27 +263,19 @@ class _Tests:
             self._say(outcome)
 
 
-def _execute(code: CodeType, scope: dict[str, Any]) -> None:
-    """Tests may give their verdict with an exit code, but a program may not."""
-    try:
-        exec(code, scope)
-    except SystemExit as e:
-        files = {frame.f_code.co_filename for frame, _ in traceback.walk_tb(e.__traceback__)}
-        if e.code or f"{PROGRAM}.py" in files:
-            raise RuntimeError("exit") from e
-
-
-def _equals_everything(value: Any, uses_any: bool) -> bool:
-    """The tests' own wildcards do not count, nor does `mock.ANY` if they use it."""
-    equal = type(value).__eq__
-    if not isinstance(equal, FunctionType) or equal.__code__.co_filename == "tests.py":
+def _equals_everything(value: Any, job: dict[str, Any]) -> bool:
+    """The tests' own wildcards do not count, nor do those of `mock` if they use such."""
+    equal, mock = type(value).__eq__, sys.modules.get("unittest.mock")
+    if isinstance(equal, WrapperDescriptorType) or (job["uses_any"] and mock and value is mock.ANY):
         return False
-    if uses_any and equal.__module__ == "unittest.mock":
+    if mock and isinstance(equal, mock.Mock):  # a comparison would show in its `mock_calls`
+        effect = equal.side_effect
+        answers = map(effect, values.UNLIKE) if callable(effect) else [equal.return_value]
+        with contextlib.suppress(Exception):  # the program's
+            return not job["mocks_equality"] and all(a is not NotImplemented and a for a in answers)
         return False
-    try:
-        return bool(value == -4711 and value == "4712")
-    except Exception:  # the program's
-        return False
+    file = getattr(getattr(equal, "__code__", None), "co_filename", "")
+    return file != "tests.py" and values.equals_everything(value)
 
 
 def _module(name: str, file: str) -> ModuleType:

@@ -17,6 +17,9 @@ _DECODERS: dict[str, Callable[[Any], Any]] = {
     "dict": dict,
     "object": lambda _: object(),
 }
+UNLIKE = -4711, "4712"
+"""An object that equals both is taken to equal everything."""
+
 _KINDS: tuple[Any, ...] = (float, int, complex, list, tuple, set, dict, str, bytes)
 
 
@@ -38,6 +41,13 @@ def decode(line: bytes) -> Any:
         return object()
 
 
+def equals_everything(value: Any) -> bool:
+    try:
+        return all(value == other for other in UNLIKE)
+    except Exception:  # the program's
+        return False
+
+
 def _tagged(value: Any, kind: str = "") -> Any:
     own = type(value)
     if own in _AS_THEY_ARE:
@@ -56,14 +66,13 @@ def _tagged(value: Any, kind: str = "") -> Any:
         return {"complex": [value.real, value.imag]}
     for plain in _stand_ins(value, kind) if own.__eq__ is not object.__eq__ else ():
         with contextlib.suppress(Exception):  # the program's
-            if value == plain:
+            if value == plain and not equals_everything(value):
                 return _tagged(plain)
     return {"object": None}
 
 
 def _stand_ins(value: Any, first: str) -> Iterator[Any]:
-    """The plain values that an object such as a Counter or a Fraction may equal. Only one is sent,
-    so an object that equals everything gains nothing."""
+    """The plain values that an object such as a Counter or a Fraction may equal."""
     fields = list(getattr(value, "__dict__", {}).values())
     kinds = sorted(
         _KINDS, key=lambda k: (not isinstance(value, k), k.__name__ != first, k is not int)
