@@ -59,6 +59,7 @@ def test_a_run_follows_its_gpus_through_kills_and_preemptions(tmp_path):
             keys = [f"--job.dump_folder={job.folder.path}", f"--training.steps={steps}"]
             keys += ["--model.hf_assets_path=", "--rollout.max_response_tokens=4"]
             keys += ["--training.mixed_precision_param=float32"]  # to compare log-probs
+            keys += ["--rollout.offload=true"]  # both sides would fit
             # 35 samples, which two replica groups cannot split evenly.
             keys += ["--rl.groups_per_step=5", "--rl.samples_per_prompt=7"]
             keys += ["--rl.kl_coef=0.1", *["--fault_tolerance.min_replica_size=2"] * (gpus == 2)]
