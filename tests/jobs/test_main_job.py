@@ -316,9 +316,10 @@ def test_the_trace_shows_what_each_sample_went_through(done, tmp_path):
         if e["ph"] in "be":
             spans[e["id"]][e["ph"] + e["name"]] = e["ts"]
     assert len(spans) == samples
+    assert any("bqueue" in found for found in spans.values())
     for found in spans.values():
         names = {n[1:] for n in found}
-        assert names - set(ENGINES) - {"prefill", "decode", "generate"} == {
+        assert names - set(ENGINES) - {"queue", "prefill", "decode", "generate"} == {
             *("sample", "reward", "buffer", "sealed", "train")
         }
         (engine,) = names & set(ENGINES)

@@ -13,8 +13,8 @@ from torchtitan_rl_ft.journal.samples import LegTrace
 class LegTimes:
     """The times of one leg, on the router's clock.
 
-    The first message of a stream marks the first token. SGLang reports the queue time, and the
-    first token of a response that is not streamed, only when started with --enable-metrics.
+    The first message of a stream marks the first token. The last has the queue time, and may
+    have the time of the first token, which a response that is not streamed needs.
     """
 
     sent_s: float
