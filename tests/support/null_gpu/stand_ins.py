@@ -110,6 +110,7 @@ def host_memory():
     patch(server_memory, "free_bytes", lambda _: PLENTY)
     patch(shard_writer, "_copy", lambda *_: None)
     patch(state_hashes, "_kernel_works", lambda _: True)  # no kernel has a result here
+    patch(state_hashes, "_digest", lambda data: data.nbytes)  # a large download is stale memory
     patch(manifest, "xxh3_128_hexdigest", lambda _: "0" * 32)
     patch(reference, "dcp", SimpleNamespace(load=lambda *_, **__: None))
     patch(carried, "weight_files", lambda folder: [f.name for f in folder.glob("*.safetensors")])
