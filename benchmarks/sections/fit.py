@@ -19,7 +19,12 @@ def headline(r: Result) -> str:
 
 def gpu_memory(r: Result) -> list[str]:
     rows = [
-        (name, f"{job['gpu_gib']:.0f}", f"{job['traced_gib']:.1f}", f"{job['estimated_gib']:.1f}")
+        (
+            f"{name} (at commit {job['commit']})" if "commit" in job else name,
+            f"{job['gpu_gib']:.0f}",
+            f"{job['traced_gib']:.1f}",
+            f"{job['estimated_gib']:.1f}",
+        )
         for name, job in r.figures["jobs"].items()
     ]
     return [
