@@ -253,9 +253,13 @@ class Passes:
 
     def _norms(self) -> int:
         """The input of each norm. A CPU also keeps the normalized values, and transformers keeps
-        both in float32. Every rank has the outputs that attention and the MLP take."""
+        both in float32, or only the input if the norm's weight is frozen. Every rank has the
+        outputs that attention and the MLP take."""
         model, size = self._model, self._size
-        each = 8 if model.wrapped else size if self._on_gpu else 2 * size
+        if model.wrapped:
+            each = 4 if model.adapter else 8
+        else:
+            each = size if self._on_gpu else 2 * size
         return model.norms * model.dim * each // self._tensor + 2 * size * model.dim
 
     def _attention(self, kind: Attention) -> int:
