@@ -79,16 +79,19 @@ def test_a_toolkit_that_cannot_build_the_kernels_is_named(tmp_path):
     packages = Path(sysconfig.get_path("purelib"), "nvidia/cu13")
     if not (shutil.which(packages / "bin/nvcc") and shutil.which("c++")):
         pytest.skip("no compiler")
+    (curand := tmp_path / "curand").mkdir()  # torch no longer brings its headers
+    (curand / "curand.h").touch()
     environ = {"CUDA_HOME": str(packages), "PATH": os.environ["PATH"]}
-    unchecked = {"FLASHINFER_EXTRA_CUDAFLAGS": "-DCCCL_DISABLE_CTK_COMPATIBILITY_CHECK"}
-    assert compiler_problem(environ | unchecked) is None
-    (tmp_path / "cuda_runtime_api.h").write_text("#define CUDART_VERSION 12000\n")
-    problem = compiler_problem(environ | {"NVCC_PREPEND_FLAGS": f"-I{tmp_path}"})
+    environ["NVCC_APPEND_FLAGS"] = f"-I{curand}"
+    assert compiler_problem(environ) is None
+    (tmp_path / "older.h").write_text("#undef CUDART_VERSION\n#define CUDART_VERSION 12000\n")
+    older = environ | {"NVCC_PREPEND_FLAGS": f"--pre-include={tmp_path}/older.h"}
+    problem = compiler_problem(older)
     assert "toolkit headers are incompatible" in problem and "set CUDA_HOME" in problem
-    (tmp_path / "cuda_runtime_api.h").rename(tmp_path / "curand.h").write_text(
-        "#include <absent.h>\n"
-    )
-    problem = compiler_problem(environ | unchecked | {"NVCC_PREPEND_FLAGS": f"-I{tmp_path}"})
+    unchecked = {"FLASHINFER_EXTRA_CUDAFLAGS": "-DCCCL_DISABLE_CTK_COMPATIBILITY_CHECK"}
+    assert compiler_problem(older | unchecked) is None
+    (curand / "curand.h").write_text("#include <absent.h>\n")
+    problem = compiler_problem(environ)
     assert "(absent.h: No such file or directory)" in problem
 
 
