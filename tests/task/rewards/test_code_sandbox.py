@@ -221,10 +221,12 @@ def test_waiting_for_a_core_does_not_count():
 
     def on_one_core():
         os.sched_setaffinity(0, [core])
+        sandbox.close_idle()  # a runner keeps the cores with which it has started
         loops = [subprocess.Popen(loop, start_new_session=True) for _ in range(3)]
         try:
             return passes(source, ONE, Limits(1, 256, True))
         finally:
+            sandbox.close_idle()
             for each in loops:
                 each.kill()
                 each.wait()
