@@ -256,10 +256,9 @@ class Passes:
         both in float32, or only the input if the norm's weight is frozen. Every rank has the
         outputs that attention and the MLP take."""
         model, size = self._model, self._size
+        each = size if self._on_gpu else 2 * size
         if model.wrapped:
             each = 4 if model.adapter else 8
-        else:
-            each = size if self._on_gpu else 2 * size
         return model.norms * model.dim * each // self._tensor + 2 * size * model.dim
 
     def _attention(self, kind: Attention) -> int:
