@@ -536,3 +536,9 @@ def test_the_verdict_is_that_of_plain_python(seed):
     assert 20 < sum(plain) < 80
     for (source, tests), verdict in zip(pairs, plain, strict=True):
         assert score(source, {"tests": tests}) == verdict, (source, tests)
+
+
+def test_an_entry_point_that_is_named_like_a_test_is_not_run_as_one():
+    tests = "def check(g):\n    assert g(21) == 42\ndef test_more():\n    assert len([1]) == 1"
+    row = {"test": tests, "entry_point": "test_twice"}
+    assert [score(f"def test_twice(x): return {n} * x", row) for n in (2, 3)] == [1, 0]

@@ -150,8 +150,9 @@ def _collected(body: list[ast.stmt], used: set[str], asserting: set[str]) -> lis
         if isinstance(node, ast.ClassDef):
             names.append(node.name)
             has_tests |= any(map(_shows_tests, ast.walk(node)))
-        elif isinstance(node, ast.Name) and node.id not in used:  # as in `test_a = make(1)`
-            names.append(node.id)
+        elif isinstance(node, ast.Name):
+            if isinstance(node.ctx, ast.Store) and node.id not in used:  # as in `test_a = make(1)`
+                names.append(node.id)
         elif isinstance(node, _FUNCTIONS) and node.name.startswith("test"):
             # One that the tests use may be a helper, or an argument that raises on purpose.
             checks = [n for n in _global_nodes(node.body) if isinstance(n, ast.Assert | ast.Call)]
