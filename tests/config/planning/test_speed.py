@@ -19,6 +19,7 @@ from torchtitan_rl_ft.config.planning.memory_changes import must_offload
 from torchtitan_rl_ft.config.planning.text import render
 from torchtitan_rl_ft.config.planning.trainer_options import LOSS_CHUNK, SKIP_LAYERS
 from torchtitan_rl_ft.config.resolve import resolve
+from torchtitan_rl_ft.job.preflight import auto_layout
 from torchtitan_rl_ft.job.preflight.auto_layout import Planner
 from torchtitan_rl_ft.job.preflight.checks import check
 from torchtitan_rl_ft.models.architecture import Architecture
@@ -117,3 +118,12 @@ def test_a_run_that_has_not_fitted_beside_its_engine_takes_turns_with_a_new_one(
     assert choose(139, session=frozen(chosen.job)).keeps_engines
     asked = choose(139, f"--{OFFLOAD}=false", session=frozen(resident))
     assert asked.keeps_engines and not asked.job.get(OFFLOAD)
+
+
+def test_kept_engines_on_a_cluster_do_not_keep_such_a_run_resident(monkeypatch):
+    resident = choose(139).job
+    must_offload(resident.run_folder).write("trainer-0", True)
+    monkeypatch.setattr(auto_layout, "kept_keys", lambda _: frozen(resident))
+    monkeypatch.setattr(auto_layout, "recorded_layout", lambda _: resident)
+    hosts = [Host("a", 1, True, (Gpu("0", 139 * GIB),))]
+    assert Planner(QWEN3).on_cluster(resident, hosts, {"engine-0": ("a",)}).job.get(OFFLOAD)

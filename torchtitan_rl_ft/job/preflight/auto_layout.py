@@ -18,6 +18,7 @@ from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.planning.job_plan import Host, Nodes
 from torchtitan_rl_ft.config.planning.layout.choices import (
     OFFLOAD,
+    assign,
     default_layout,
     earlier_job,
     fixed_by_session,
@@ -106,7 +107,8 @@ class Planner:
         search = self.search(job, hosts)
         if (session := kept_keys(job) if kept else None) is None:
             return _afresh(search)
-        last = widened(recorded_layout(job))
+        # If the run needs other engines, the session refuses it, and says how to end them.
+        last = assign(widened(recorded_layout(job)), search.fixed)
         return _around(search, session, kept) or Chosen(last, summary(last, "the kept session"))
 
     def _size(self, job: Resolved) -> ModelSize | None:
