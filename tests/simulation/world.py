@@ -65,11 +65,12 @@ class World:
     @property
     def job(self):
         """As much of the resolved job as `MemorySaver` reads."""
-        recovery = self.config.recovery
+        recovery, least = self.config.recovery, savings.LEAST
         return SimpleNamespace(
             run_folder=RunFolder(self.folder),
             values={"parallelism": {}},
-            get=lambda key: getattr(recovery, key.removeprefix("recovery."), None),
+            get=lambda key: getattr(recovery, key.removeprefix("recovery."), least.get(key)),
+            sections=SimpleNamespace(rollout=SimpleNamespace(is_resident=False)),
         )
 
     def run(self, outcome="done"):

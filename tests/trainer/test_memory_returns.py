@@ -28,7 +28,10 @@ class Group:
         self.keys = {"recovery.role_max_restarts": 3, "recovery.below_minimum_timeout_s": 300}
         self.keys |= savings.LEAST
         self.job = SimpleNamespace(
-            run_folder=RunFolder(path), values={"parallelism": {}}, get=self.keys.get
+            run_folder=RunFolder(path),
+            values={"parallelism": {}},
+            get=self.keys.get,
+            sections=SimpleNamespace(rollout=SimpleNamespace(is_resident=False)),
         )
         self.now, self.step, self.ranks, self.told = 0.0, 0, 1, []
         self.fits, self.step_s, self.restart_s = lambda tokens: True, STEP_S, RESTART_S
