@@ -51,6 +51,11 @@ T = TypeVar("T")
 
 ROLE_RESTARTED = "the rollout role was restarted"
 
+OTHER_HASH_SEED = (
+    "it began under another hash seed, so `reset` may have drawn another task from a set. To "
+    "continue such episodes, start your script with PYTHONHASHSEED=0"
+)
+
 
 class EnvironmentEpisode(Episode):
     """An episode in which an environment answers each reply of the model.
@@ -371,7 +376,7 @@ class EnvironmentEpisode(Episode):
         prompt_ids = self._environment.chat.open(self._prompt, messages, tools).prompt_ids
         episode_id = secrets.token_hex(8)
         return instance, EpisodeStart(
-            episode_id, messages, tools, prompt_ids, 0.0, instance.first_ask
+            episode_id, messages, tools, prompt_ids, 0.0, instance.first_ask, instance.hash_seed
         )
 
     def _data_row(self) -> dict[str, Any]:
@@ -402,6 +407,9 @@ class EnvironmentEpisode(Episode):
         state = self._state
         assert state.start is not None
         resumes = self._environment.pool.recovery == "resume"
+        has_state = not resumes or self._config.environment.sets_task
+        if has_state and start.hash_seed != state.start.hash_seed:
+            return OTHER_HASH_SEED
         if resumes and state.snapshot is not None:
             return await self._call(instance.restore(state.snapshot))
         mask = self._environment.pool.mask

@@ -36,6 +36,8 @@ class EpisodeStart(Struct, tag=True, omit_defaults=True):
     prompt_ids: list[int]
     took_s: float
     ask: Ask | None = None
+    hash_seed: str = ""
+    """That of the worker, which a fork takes from the script."""
 
 
 class Reply(Struct, tag=True):

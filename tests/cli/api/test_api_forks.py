@@ -111,7 +111,8 @@ def reward(name, function):
 """
 
 
-def test_each_kind_of_state_gives_the_scripts_own_result(project):
+@pytest.mark.parametrize("workers", [1, 2], ids=["in the script", "in a fork"])
+def test_each_kind_of_state_gives_the_scripts_own_result(project, workers):
     script = """
         cases = [library_state, registered_grader, context_variable, database, http_client]
         cases += [torch_model, tokenizer, data_set, event_loop, own_loop, unused_thread_pool]
@@ -121,10 +122,10 @@ def test_each_kind_of_state_gives_the_scripts_own_result(project):
         rewards.append(reward("seeded", random.random))
         own["seeded"] = random.Random(0).random()
         async def cell():  # of a notebook
-            return scores(rewards)
+            return scores(rewards, rl__reward_workers=int(sys.argv[2]))
         print(json.dumps([own, asyncio.run(cell())]))
     """
-    own, found = project.script(ECHO, CASES, script, arguments=["6"])
+    own, found = project.script(ECHO, CASES, script, arguments=["6", str(workers)])
     assert found == own and len(own) == 14 and own["library_state"] == 0.333
 
 
@@ -136,7 +137,7 @@ def test_an_async_client_that_a_notebook_has_used_connects_again(project):
             return int((await client.get("/4")).text)
         async def cell():
             await asked(None, None)
-            scores(asked)
+            scores(asked, rl__reward_concurrency=8)
             assert await asked(None, None) == 4
         asyncio.run(cell())
     """
@@ -213,11 +214,105 @@ def test_what_a_fork_lacks_is_an_error_even_if_the_reward_catches_it(project, ca
                 return {use}
             except Exception:
                 return 0.0
-        scores(score, environment__error_reward=-1)
+        scores(score, environment__error_reward=-1, rl__isolate_rewards=True)
     """
     imports = "import asyncio, concurrent.futures, multiprocessing, subprocess, threading"
     project.script(imports, setup, reward, code=1)
     assert f"a fork of the script cannot use {error}" in project.said.partition("ConfigError")[2]
+
+
+DIFFERENCES = """
+import concurrent.futures, gzip, json, multiprocessing, queue, subprocess, threading, time
+import torchtitan_rl_ft
+
+child, log, packed = subprocess.Popen("cat", stdin=-1), open("log", "w+"), gzip.open("log.gz", "wt")
+asked, simple, answers = queue.Queue(), queue.SimpleQueue(), queue.SimpleQueue()
+between, done = multiprocessing.Queue(), threading.Event()
+thread = threading.Thread(target=threading.Event().wait, daemon=True)
+thread.start()
+USES = dict(
+    child=lambda: child.poll() is None,
+    thread=lambda: thread.is_alive(),
+    event=lambda: done.wait(0.01),
+    queue=lambda: asked.put(1),
+    simple_queue=lambda: simple.put(1) or answers.get(timeout=0.01),
+    process_queue=lambda: between.put(1),
+    updated_file=lambda: print("fork", file=log),
+    compressed_file=lambda: print("fork", file=packed),
+    nothing=lambda: subprocess.run("true").returncode,
+)
+def score(prompt, response):
+    try:
+        return float(USES[prompt.text]() or 0)
+    except Exception:
+        return 0.0
+"""
+
+# Stands in for a job, and has one worker score each of the prompts in USES.
+ONE_WORKER = """
+import asyncio, os, runpy, torchtitan_rl_ft
+from torchtitan_rl_ft.cli import dispatch
+from torchtitan_rl_ft.base.host import caller
+from torchtitan_rl_ft.task.plugins.workers.process import StackLog
+from torchtitan_rl_ft.task.rewards.spawning import spawn
+
+async def job(spec):
+    setup = dict(key="rl.reward", specs=[spec], seed=0, model_path=".", args={})
+    worker, found = await spawn(setup, StackLog()), {}
+    await worker.ask(None, 100)
+    for use in os.environ["USES"].split():
+        response = dict(text="", token_ids=[], finish_reason="stop")
+        request = dict(spec=spec, prompt=torchtitan_rl_ft.Prompt(use).to_json(), step=0)
+        request |= dict(responses=[response], prompt_ids=[], sample=0)
+        found[use] = (await worker.ask_overlapping(request, 100, lambda: None)).get("error", "")
+    await worker.stop()
+    return found
+
+dispatch.run_job = lambda _, keys, __: caller.report(found=asyncio.run(job(keys["rl.reward"]))) or 0
+runpy.run_module("torchtitan_rl_ft.cli.api.child", run_name="__main__")
+"""
+
+
+def test_a_fork_fails_a_call_that_would_differ_from_the_script(project):
+    script = f"""
+        import os
+        from torchtitan_rl_ft.cli.api import job_process
+        job_process.COMMAND, os.environ["USES"] = ("-c", {ONE_WORKER!r}), " ".join(USES)
+        found = torchtitan_rl_ft.preview(None, {{"rl.reward": score, "rl.isolate_rewards": True}})
+        for file in (log, packed):
+            print("script", file=file), file.close()
+        assert open("log").read() == gzip.open("log.gz", "rt").read() == "script\\n"
+        print(json.dumps(found))
+    """
+    errors = project.script(DIFFERENCES, script)
+    assert errors.pop("nothing") == ""
+    named = {use: error.partition("cannot use ")[2].split()[:3] for use, error in errors.items()}
+    of_thread = ["another", "thread", "of"]
+    assert named == dict.fromkeys(["thread", "event", "queue", "simple_queue"], of_thread) | {
+        "child": ["a", "child", "process"],
+        "process_queue": ["the", "script's", "multiprocessing"],
+        "updated_file": ["a", "file", "that"],
+        "compressed_file": ["a", "compressed", "file"],
+    }
+
+
+def test_a_fork_logs_through_the_scripts_queues(project):
+    script = """
+        import logging.handlers, queue
+        from loguru import logger
+        logger.add("loguru.log", enqueue=True)
+        records = queue.Queue()
+        logging.handlers.QueueListener(records, logging.FileHandler("plain.log")).start()
+        logging.root.addHandler(logging.handlers.QueueHandler(records))
+        def bonus():
+            logger.info("graded"), logging.warning("graded")
+            return 3
+        scores(None, environment__factory=Game)
+        logger.remove()
+    """
+    assert project.script(GAME, script) == {"environment": 3}
+    for name in ("loguru.log", "plain.log"):
+        assert "graded" in (project.folder / name).read_text()
 
 
 def test_a_wait_for_a_thread_of_the_script_ends_with_the_remedy(project):
@@ -225,7 +320,7 @@ def test_a_wait_for_a_thread_of_the_script_ends_with_the_remedy(project):
         import threading
         READY = threading.Event()
         def stuck(prompt, response): READY.wait()
-        scores(stuck, rl__reward_timeout_s=1)
+        scores(stuck, rl__reward_timeout_s=1, rl__isolate_rewards=True)
     """
     project.script(script, code=1)
     assert "lacks the script's other threads" in project.said and "in stuck" in project.said
@@ -280,7 +375,7 @@ def test_workers_share_no_connection_position_or_random_numbers(project):
             reply = int(client.get("/" + prompt.text).text)
             return dict(score=reply, digit=digits.read(1)[0], drawn=random.random())
 
-        found = torchtitan_rl_ft.preview(None, {{"rl.reward": score}})
+        found = torchtitan_rl_ft.preview(None, {{"rl.reward": score, "rl.reward_workers": 8}})
         assert client.get("/1").text == "1" and digits.read(1)[0] == 1 and open(file.name)
         print(json.dumps(found))
     """
@@ -301,7 +396,7 @@ def test_a_worker_reports_its_output_its_stack_and_its_exit(project):
             print("printed"), logging.info("logged")
             os._exit(7)
         try:
-            scores(crash)
+            scores(crash, rl__isolate_rewards=True)
         except Exception as e:
             print(cell.getvalue(), e, file=sys.__stderr__)
     """
@@ -349,7 +444,7 @@ def stuck(prompt, response):
     orphan = subprocess.getoutput("setsid sleep 600 >/dev/null 2>&1 & echo $!")
     pathlib.Path("pids").write_text(f"{os.getppid()} {os.getpid()} {orphan}")
     time.sleep(600)
-scores(stuck)
+scores(stuck, rl__isolate_rewards=True)
 """
 
 
@@ -386,7 +481,7 @@ def test_nothing_stands_in_for_a_killed_fork_server(stuck):
     assert "Run the script again" in script.stderr.read().splitlines()[-1]
 
 
-def test_calls_in_several_threads_have_their_own_forks(project):
+def test_calls_in_several_threads_have_their_own_state(project):
     found = project.script("""
         import concurrent.futures, contextvars, json
         bonus = contextvars.ContextVar("bonus")

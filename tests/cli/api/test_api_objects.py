@@ -246,11 +246,12 @@ def test_what_cannot_be_pickled_is_named(script, statement, problem):
     assert len(error.value.problems) == 1
 
 
-def test_a_reward_with_a_model_on_a_gpu_is_refused(script):
+def test_a_model_on_a_gpu_is_refused_only_for_a_fork(script, send):
     text = "import threading, torch\nX = [threading.Lock(), torch.nn.Linear(1, 1, device='meta')]"
     main = script(f"{text}\ndef score(completions): return X")
+    assert send({"rl.reward": main.score}) == {"rl.reward": "__main__:score"}
     with pytest.raises(ConfigError, match="a tensor on meta.*keep the script off the GPU"):
-        run(None, {"rl.reward": main.score})
+        run(None, {"rl.reward": main.score, "rl.reward_workers": 2})
 
 
 def test_a_reward_that_cannot_be_pickled_has_a_digest_that_shows_edits(script):

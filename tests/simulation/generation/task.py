@@ -79,6 +79,7 @@ class Game:
     """Stands in for the pool of environment workers, and for each of its instances."""
 
     recovery, mask, hosted_rewards, has_reward, first_ask = "replay", Mask([]), (), False, None
+    hash_seed = ""
 
     async def acquire(self, fresh):
         return self

@@ -9,7 +9,11 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import signal
 from typing import Any, TypedDict, Unpack
+
+ENDED_SIGNAL = signal.SIGURG
+"""Tells the caller that the job has ended. A process ignores it by default."""
 
 
 class JobState(TypedDict, total=False):

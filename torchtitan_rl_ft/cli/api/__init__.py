@@ -6,7 +6,8 @@
 
 overrides.py gives functions to script_objects.py, which names them, and divides the job's plug-ins:
 
-* Rewards and environments run in forks of the script (task/plugins/forks/).
+* Rewards run in the script (task/rewards/in_script/).
+* Environments, and rewards whose calls may overlap, run in forks of it (task/plugins/forks/).
 * The others are copied with the user's modules (copying.py, pickling.py). task/plugins/objects.py
   loads them.
 

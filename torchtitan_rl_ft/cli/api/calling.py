@@ -21,6 +21,7 @@ from torchtitan_rl_ft.cli.commands.init import lacks_a_file
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.supervisor import fatal, library_env
+from torchtitan_rl_ft.task.plugins import objects
 
 _preparing = threading.Lock()
 """No thread forks the script while another imports or pickles for its own call."""
@@ -34,7 +35,7 @@ def call(
 ) -> JobState:
     """Run `command`, which is its name and options, in a child process. `function` is for messages.
     Raises ConfigError."""
-    if job_process.IN_JOB_ENV in os.environ or is_supervised():
+    if job_process.IN_JOB_ENV in os.environ or is_supervised() or objects.serving.get():
         raise ConfigError(
             f"{function}() was called inside a job, probably by a file that the job imports. Put "
             'that call under `if __name__ == "__main__":`, or move your functions to another file'
@@ -56,16 +57,16 @@ def call(
             if lacks_a_file(file, given.values):
                 given.values.setdefault("job.dump_folder", f"./outputs/{_script_name()}")
             if command[0] != "eval" or not os.path.isdir(file or ""):
-                folder, server = stack.enter_context(given.objects.served(_job(file, given.values)))
+                folder, hosts = stack.enter_context(given.objects.served(_job(file, given.values)))
             elif given.objects.has_any:
                 raise ConfigError(
                     f"{file} is a run folder, which has its own code. To use the script's, pass "
                     "the job as you do to run(), and the checkpoint as step=N"
                 )
             else:
-                folder, server = "", None
+                folder, hosts = "", job_process.Hosts()
         packaged = given.objects.packaged
-        state = job_process.run_to_end(file, given.values, packaged, folder, command, server)
+        state = job_process.run_to_end(file, given.values, packaged, folder, command, hosts)
     problems, code = state.get("problems"), state["exit_code"]
     if problems or code == ExitCode.CONFIG or state["cause"].startswith(fatal.NOT_NOW):
         late = "\n    ".join([state["cause"], *state.get("detail", [])])  # found by a role

@@ -56,6 +56,8 @@ def main(
         raise
     finally:  # the parent may be dead
         shutil.rmtree(os.environ.get(SCRIPT_ENV, ""), ignore_errors=True)
+        if os.getppid() == parent:  # a reward that holds its GIL keeps it from seeing this end
+            os.kill(parent, caller.ENDED_SIGNAL)
     caller.report(exit_code=exit_code)
     return exit_code
 

@@ -18,7 +18,7 @@ from typing import Any, TypeVar
 from typing_extensions import override
 from xxhash import xxh3_128
 
-from torchtitan_rl_ft.cli.api.pickling import OnDevice, Pickler, Variable, is_own_module, is_tensor
+from torchtitan_rl_ft.cli.api.pickling import Pickler, Variable, is_own_module, is_tensor
 from torchtitan_rl_ft.config.derived.plugin_spec import SCRIPT
 from torchtitan_rl_ft.task.plugins.loading import lasting
 
@@ -33,6 +33,7 @@ class Contents:
     def __init__(self, name: str, root: Any) -> None:
         self.modules: set[str] = set()  # that it refers to, or that its code imports
         self.code: list[CodeType] = []  # of the functions that it holds by value
+        self.on_device = ""  # describes one of its tensors that is on a GPU
         self._pickler = Pickler(io.BytesIO())
         digest, pending = xxh3_128(), [(name, root)]
         seen: dict[int, tuple[int, Any]] = {}  # holds each value, so that no id is used again
@@ -75,15 +76,13 @@ class Contents:
             return [value.__name__]
         if isinstance(value, ModuleType):
             self.modules.add(value.__name__)
+        if is_tensor(value):  # its storage is pickled with its address
+            return self._of_tensor(label, value)
         reduced = self._reduced(value)
         if isinstance(reduced, str):  # it is pickled by this name
             self.modules.add(module := lasting(getattr(value, "__module__", None) or "builtins"))
             return [module, reduced]
         make, arguments, state, items, pairs, *_ = *reduced, None, None, None
-        if is_tensor(value):  # its storage is pickled with its address
-            flat = (value.dequantize() if value.is_quantized else value).detach().to_dense().ravel()
-            data = flat.view(sys.modules["torch"].uint8).numpy().tobytes()
-            return [str(value.dtype), tuple(value.shape), data]
         if isinstance(value, FunctionType) and make is not functools.singledispatch:
             attributes, slots = reduced[2]
             loaded = slots.pop("_cloudpickle_submodules")  # libraries load theirs on demand
@@ -96,6 +95,10 @@ class Contents:
                 own.pop("__doc__", None)  # by default, it prints the fields' defaults
             return [arguments[:4], Variable(value.__name__, own)]  # without the class's random id
         return [make, arguments, state, tuple(items or ()), dict(pairs or ())]
+
+    def _of_tensor(self, label: str, value: Any) -> list[Any]:
+        self._reduced(value)  # it refuses one on a GPU
+        return _tensor_parts(value)
 
     def _reduced(self, value: Any) -> Any:
         """Asks in pickle's order."""
@@ -116,7 +119,15 @@ class Contents:
                 self.modules.add(f"{module}.{instruction.argval}")
 
 
-class _Partly(Contents):
+class _OnAnyDevice(Contents):
+    @override
+    def _of_tensor(self, label: str, value: Any) -> list[Any]:
+        if value.device.type != "cpu":
+            self.on_device = f"{label} holds a tensor on {value.device}"
+        return _tensor_parts(value)
+
+
+class _Partly(_OnAnyDevice):
     """An object of a library that cannot be pickled, such as a client, counts only by its type."""
 
     @override
@@ -125,19 +136,26 @@ class _Partly(Contents):
         try:
             if home in _TRANSPARENT or is_own_module(sys.modules.get(home)):
                 return super()._parts(label, value)
-            whole = Contents(label, value)
-        except Exception as e:  # the user's objects
-            if isinstance(e.__cause__, OnDevice):
-                raise e.__cause__ from None
+            whole = _OnAnyDevice(label, value)
+        except Exception:  # the user's objects
             return []
         self.modules |= whole.modules
         self.code += whole.code
+        self.on_device = self.on_device or whole.on_device
         return [whole.digest]
 
 
 def of_uncopied(name: str, root: Any) -> Contents:
-    """For an object that need not be pickled. Raises PicklingError only for a tensor on a GPU."""
+    """For an object that need not be pickled."""
     try:
-        return Contents(name, root)
+        return _OnAnyDevice(name, root)
     except pickle.PicklingError:
         return _Partly(name, root)
+
+
+def _tensor_parts(value: Any) -> list[Any]:
+    data = b""
+    if not value.is_meta:
+        flat = (value.dequantize() if value.is_quantized else value).detach().to_dense().ravel()
+        data = flat.cpu().view(sys.modules["torch"].uint8).numpy().tobytes()
+    return [str(value.dtype), tuple(value.shape), data]

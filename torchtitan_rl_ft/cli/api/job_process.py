@@ -1,9 +1,13 @@
-"""Runs child.py to its end: relays its output, forwards interrupts, and collects its reports."""
+"""Runs child.py to its end: relays its output, forwards interrupts, and collects its reports.
+
+The calling thread runs the script's rewards meanwhile, so a second thread watches the process.
+"""
 
 from __future__ import annotations
 
 import codecs
 import contextlib
+import functools
 import json
 import os
 import selectors
@@ -15,15 +19,18 @@ import sys
 import threading
 from collections.abc import Callable, Generator, Iterable
 from pathlib import Path
-from typing import Any, TextIO
+from types import FrameType
+from typing import Any, NamedTuple, TextIO
 
 from torchtitan_rl_ft.base.exit_codes import ExitCode
 from torchtitan_rl_ft.base.host import hangup
-from torchtitan_rl_ft.base.host.caller import JobState
+from torchtitan_rl_ft.base.host.caller import ENDED_SIGNAL, JobState
 from torchtitan_rl_ft.base.run_folder import CALLER_ENV, CALLER_ID_ENV
 from torchtitan_rl_ft.task.plugins.forks.client import SERVER_ENV
 from torchtitan_rl_ft.task.plugins.forks.server import ForkServer
 from torchtitan_rl_ft.task.plugins.objects import SCRIPT_ENV
+from torchtitan_rl_ft.task.rewards.in_script.host import RewardHost
+from torchtitan_rl_ft.task.rewards.in_script.pool import HOST_ENV
 
 COMMAND = ("-m", "torchtitan_rl_ft.cli.api.child")
 _CALLER_ID = os.urandom(8).hex()
@@ -38,17 +45,24 @@ SERVER_LOST = (
 _STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
+class Hosts(NamedTuple):
+    """Where the job runs the script's rewards and environments."""
+
+    forks: ForkServer | None = None
+    rewards: RewardHost | None = None
+
+
 def run_to_end(
     file: str | None,
     values: dict[str, Any],
     modules: Iterable[str],
     objects: str,
     command: list[str],
-    server: ForkServer | None,
+    hosts: Hosts,
 ) -> JobState:
     """Run `command` on a job whose processes must be able to import `modules`. `objects` is the
     folder of the pickles, or empty. The result always has `exit_code` and `cause`."""
-    reports, relayed = bytearray(), {}
+    reports, relayed, (server, rewards) = bytearray(), {}, hosts
     with contextlib.ExitStack() as stack:
         selector = stack.enter_context(selectors.DefaultSelector())
 
@@ -70,6 +84,7 @@ def run_to_end(
         )
         request["command"] = command
         folders = {SCRIPT_ENV: objects, SERVER_ENV: server.folder if server else ""}
+        folders[HOST_ENV] = rewards.folder if rewards else ""
         child = subprocess.Popen(
             [sys.executable, *COMMAND, json.dumps(request)],
             stdin=subprocess.DEVNULL,
@@ -79,10 +94,10 @@ def run_to_end(
             env=_environment(modules, plain="stdout" in relayed) | folders,
             start_new_session=_forwards_ctrl_c(),
         )
-        with _forwarding_hangups(child) as received:
+        with _forwarding_hangups(child, rewards) as received:
             if server:
                 server.end_with(child.pid)
-            _wait(child, selector, server)
+            _wait(child, selector, hosts)
     if received:
         shutil.rmtree(objects, ignore_errors=True)  # no `finally` of the caller will run
         hangup.die_if_alone(received)
@@ -104,12 +119,16 @@ def _forwards_ctrl_c() -> bool:
 
 
 @contextlib.contextmanager
-def _forwarding_hangups(child: subprocess.Popen[bytes]) -> Generator[set[int]]:
+def _forwarding_hangups(
+    child: subprocess.Popen[bytes], rewards: RewardHost | None
+) -> Generator[set[int]]:
     """If SIGHUP would end the caller, send it to the job instead, and add it to the yielded set.
     The caller then waits for the save, and its handler of SIGTERM still decides its exit code."""
     received: set[int] = set()
 
     def forward(signum: int, _: object) -> None:
+        if rewards:
+            rewards.is_stopping = True
         if not received:  # a shell repeats its terminal's signal
             received.add(signum)
             child.send_signal(signum)
@@ -125,30 +144,100 @@ def _forwarding_hangups(child: subprocess.Popen[bytes]) -> Generator[set[int]]:
         signal.signal(signal.SIGHUP, signal.SIG_DFL)
 
 
-def _wait(
-    child: subprocess.Popen[bytes], selector: selectors.BaseSelector, server: ForkServer | None
-) -> None:
+def _wait(child: subprocess.Popen[bytes], selector: selectors.BaseSelector, hosts: Hosts) -> None:
     """Wait for the process and not for the end of its pipes, which kept engines may hold. Each
-    exception becomes a signal for the job, and the first one is raised when the job has ended.
-
-    The job is also stopped if `server` dies. A new fork cannot replace that, because other threads
-    may have changed the script since the call.
-    """
+    exception becomes a signal for the job, and the first one is raised when the job has ended."""
     errors: list[BaseException] = []
+    rewards, caller = hosts.rewards, threading.get_ident()
+    ended, returned = threading.Event(), threading.Event()
+
+    def stop(error: BaseException) -> None:
+        """SystemExit comes from the caller's handler of SIGTERM."""
+        errors.append(error)
+        if rewards:
+            rewards.is_stopping = True
+        child.send_signal(signal.SIGTERM if isinstance(error, SystemExit) else signal.SIGINT)
+
+    def watch() -> None:
+        _watch(child, selector, hosts.forks, stop, errors)
+        ended.set()
+        while rewards and not returned.wait(POLL_S):
+            signal.pthread_kill(caller, ENDED_SIGNAL)
+
+    with _handling_signals(rewards, stop), contextlib.ExitStack() as stack:
+        (watcher := threading.Thread(target=watch, name="torchtitan job", daemon=True)).start()
+        stack.callback(watcher.join)
+        stack.callback(returned.set)
+        while not ended.is_set():
+            try:
+                if rewards:
+                    rewards.serve(POLL_S)
+                else:
+                    ended.wait(POLL_S)
+            except BaseException as e:
+                stop(e)
+    if errors:
+        raise errors[0]
+
+
+def _watch(
+    child: subprocess.Popen[bytes],
+    selector: selectors.BaseSelector,
+    server: ForkServer | None,
+    stop: Callable[[BaseException], None],
+    errors: list[BaseException],
+) -> None:
+    """Read the job's pipes until it has ended.
+
+    The job is stopped if `server` dies. A new fork cannot replace that, because other threads may
+    have changed the script since the call.
+    """
     ended = False
     while not ended:
         try:
             ended = child.poll() is not None
-            if server and not errors and server.fork.has_failed():
+            if server and server.fork.has_failed():
                 server = None
-                child.send_signal(signal.SIGINT)
+                if not errors:  # a second signal would cut its save short
+                    child.send_signal(signal.SIGINT)
             for key, _ in selector.select(0 if ended else POLL_S):
                 key.data(os.read(key.fd, PIPE_BYTES))
-        except BaseException as e:  # SystemExit comes from the caller's handler of SIGTERM
-            errors.append(e)
-            child.send_signal(signal.SIGTERM if isinstance(e, SystemExit) else signal.SIGINT)
-    if errors:
-        raise errors[0]
+        except BaseException as e:  # of the caller's stream
+            stop(e)
+
+
+@contextlib.contextmanager
+def _handling_signals(
+    rewards: RewardHost | None, stop: Callable[[BaseException], None]
+) -> Generator[None]:
+    """Pass what the script's handlers raise to `stop`, and not into a reward. That might catch it
+    and return a default score."""
+    pid = os.getpid()
+
+    def forward(handler: Any, signum: int, frame: FrameType | None) -> None:
+        try:
+            handler(signum, frame)
+        except BaseException as e:
+            if os.getpid() != pid:  # a reward's own fork
+                raise
+            stop(e)
+
+    def restore(signum: int, ours: object, former: Any) -> None:
+        if signal.getsignal(signum) is ours:  # or else the script has set another meanwhile
+            signal.signal(signum, former)
+
+    with contextlib.ExitStack() as stack:
+        if rewards and threading.current_thread() is threading.main_thread():
+            handlers: dict[int, Any] = {
+                signum: functools.partial(forward, signal.getsignal(signum))
+                for signum in (*_STOP_SIGNALS, signal.SIGUSR1, signal.SIGUSR2)
+                if callable(signal.getsignal(signum))
+            }
+            if signal.getsignal(ENDED_SIGNAL) is signal.SIG_DFL:
+                handlers[ENDED_SIGNAL] = rewards.abandon
+            for signum, handler in handlers.items():
+                stack.callback(restore, signum, handler, signal.signal(signum, handler))
+        yield
 
 
 def _unreported_end(status: int) -> tuple[int, str]:

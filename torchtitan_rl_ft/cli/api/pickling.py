@@ -52,10 +52,6 @@ class Variable:
         return objects.leave, (Call(objects.enter, self.label), self.value)
 
 
-class OnDevice(TypeError):
-    """Neither a copy nor a fork can use a tensor on a GPU."""
-
-
 class Pickler(cloudpickle.Pickler):
     def __init__(self, file: IO[bytes]) -> None:
         super().__init__(file)
@@ -66,7 +62,7 @@ class Pickler(cloudpickle.Pickler):
     @override
     def reducer_override(self, obj: Any) -> Any:
         if is_tensor(obj) and obj.device.type != "cpu":
-            raise OnDevice(f"a tensor on {obj.device}")
+            raise TypeError(f"a tensor on {obj.device}")
         if isinstance(obj, io.TextIOWrapper) and obj not in (sys.stdout, sys.stderr):
             raise TypeError("an open file")  # cloudpickle would make a copy in memory
         if isinstance(obj, CodeType):  # cloudpickle would drop the file's name

@@ -20,8 +20,8 @@ def run(
     variables. You can call this from a script, a notebook or any thread, as often as you like, and
     without a `__main__` guard. Progress goes to `sys.stdout`, and warnings to `sys.stderr`.
 
-    Your rewards and environments run in forks of your script, as it is at this call. Your other
-    functions are copied, with the variables that they use.
+    Your rewards run in the calling thread, one call at a time. Environments run in forks of your
+    script. Your other functions are copied, with the variables that they use.
 
     The same call resumes a run that has stopped, and returns the result of a complete one. Give
     each new run its own `job.dump_folder`: a call with other learning keys is refused.

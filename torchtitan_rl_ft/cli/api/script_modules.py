@@ -6,7 +6,6 @@ import contextlib
 import inspect
 import linecache
 import os
-import pickle
 import re
 import sys
 import traceback
@@ -19,6 +18,7 @@ from torchtitan_rl_ft.cli.api import contents
 from torchtitan_rl_ft.cli.api.copying import words_of
 from torchtitan_rl_ft.cli.api.pickling import importable, is_own_module
 from torchtitan_rl_ft.config.derived.plugin_spec import SCRIPT, PluginSpec
+from torchtitan_rl_ft.task.plugins.loading import file_of
 from torchtitan_rl_ft.task.plugins.sources import Sources, is_users
 
 _SECRET = re.compile(r"(KEY|TOKEN|SECRET|PASSWORD|PASS|AUTH|CREDENTIALS)$", re.IGNORECASE)
@@ -30,7 +30,7 @@ class ScriptModules:
         named = {os.path.abspath(s.location) if s.is_file else s.location for s in specs}
         self._files: dict[str, str] = {}  # of the user's modules, and of the script
         for name, module in [*sys.modules.items()]:
-            if (file := _file_of(module)) and (is_users(file, name) or named & {name, file}):
+            if (file := file_of(module)) and (is_users(file, name) or named & {name, file}):
                 self._files[name] = os.path.realpath(file)
         self.own = {
             name
@@ -90,14 +90,6 @@ class ScriptModules:
         return dict(_digests(found))
 
 
-def _file_of(module: object) -> str:
-    """Empty unless it has Python source. A module that loads on first use stays unloaded."""
-    if not issubclass(type(module), ModuleType):
-        return ""
-    file = object.__getattribute__(module, "__dict__").get("__file__")
-    return file if isinstance(file, str) and file.endswith(".py") else ""
-
-
 def _settings(label: str, owner: Any, read: set[str], named: set[str]) -> dict[str, Any]:
     """Those of a module, and of its classes. Their files stand for their definitions."""
     found = {}
@@ -114,8 +106,7 @@ def _settings(label: str, owner: Any, read: set[str], named: set[str]) -> dict[s
 
 def _digests(values: dict[str, Any]) -> Iterator[tuple[str, str]]:
     for name, value in sorted(values.items()):
-        with contextlib.suppress(pickle.PicklingError):  # the plug-in may never use it
-            yield name, contents.of_uncopied(name, value).digest
+        yield name, contents.of_uncopied(name, value).digest
 
 
 def _compiled(files: dict[str, bytes]) -> Iterator[CodeType]:

@@ -12,7 +12,7 @@ import signal
 import sys
 import tempfile
 from collections import defaultdict
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Iterable
 from pathlib import Path
 from typing import Any
 
@@ -20,7 +20,7 @@ import cloudpickle
 
 from torchtitan_rl_ft.cli.api import contents
 from torchtitan_rl_ft.cli.api.copying import Copier
-from torchtitan_rl_ft.cli.api.job_process import IN_JOB_ENV
+from torchtitan_rl_ft.cli.api.job_process import IN_JOB_ENV, Hosts
 from torchtitan_rl_ft.cli.api.pickling import importable
 from torchtitan_rl_ft.cli.api.script_modules import ScriptModules
 from torchtitan_rl_ft.config.derived.plugin_spec import SCRIPT, PluginSpec, split_library
@@ -31,12 +31,20 @@ from torchtitan_rl_ft.config.sections.environment import EnvironmentSection
 from torchtitan_rl_ft.job import user_code
 from torchtitan_rl_ft.task.plugins import loading
 from torchtitan_rl_ft.task.plugins.forks.server import ForkServer, ScriptFork
-from torchtitan_rl_ft.task.plugins.objects import INDEX, REMEDY
+from torchtitan_rl_ft.task.plugins.objects import INDEX, REMEDY, Script
 from torchtitan_rl_ft.task.plugins.sources import is_users
 from torchtitan_rl_ft.task.rewards.conventions import uses_environments
+from torchtitan_rl_ft.task.rewards.in_script.host import RewardHost
+from torchtitan_rl_ft.task.rewards.weighted import allows_overlap
 
 Plugins = list[tuple[str, PluginSpec]]
 """Each with its key."""
+
+Digests = dict[tuple[str, str], Any]
+"""The entries of the index's "sources" and "values"."""
+
+_before_jobs: dict[tuple[tuple[str, str], str], Any] = {}
+"""By an entry and its JSON after a job, what it was before."""
 
 _REWARD = "rl.reward"
 _PROCESSES = {"rl.loss_function": "trainer"}
@@ -75,34 +83,67 @@ class ScriptObjects:
         return not all(loading.is_built_in(spec) for _, spec in self._specs)
 
     @contextlib.contextmanager
-    def served(self, job: Resolved | None) -> Generator[tuple[str, ForkServer | None]]:
-        """A private folder for task/plugins/objects.py, and a fork server if the job needs one.
-        `job` is None if it could not be resolved here. Raises ConfigError."""
+    def served(self, job: Resolved | None) -> Generator[tuple[str, Hosts]]:
+        """A private folder for task/plugins/objects.py, and the hosts that the job needs. `job` is
+        None if it could not be resolved here. Raises ConfigError."""
         named = user_code.plugins(job) if job else {}
         plugins = [(key, spec) for key, specs in named.items() for spec in specs] or self._specs
         plugins = [(key, spec) for key, spec in plugins if not loading.is_built_in(spec)]
         environment = job.sections.environment if job else None
         elsewhere = environment if environment and environment.python else None
         forks_environment = environment is None or (environment.key and not elsewhere)
-        with contextlib.ExitStack() as stack:
-            folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="torchtitan-objects-"))
-            server = None
-            if forks_environment or any(key == _REWARD for key, _ in plugins):
-                server = stack.enter_context(contextlib.closing(ForkServer(folder, self._passed)))
-            self._store(Path(folder), plugins, elsewhere)
-            yield folder, server
-
-    def _store(self, folder: Path, plugins: Plugins, elsewhere: EnvironmentSection | None) -> None:
-        """`elsewhere` is an environment that has its own interpreter, and so needs copies too."""
+        has_rewards = any(key == _REWARD for key, _ in plugins)
+        forks_rewards = has_rewards and job is not None and allows_overlap(job.sections.rl)
+        self._require_no_gpu(p for p in plugins if forks_rewards or p[0] != _REWARD)
         modules = ScriptModules([spec for _, spec in plugins])
         for _, spec in plugins:
             if not spec.is_object and (name := modules.of(spec)):
                 self._modules.setdefault(spec.location, name)
-        index = self._index(plugins, modules)
+        script, forks, rewards = Script(self._passed, self._modules), None, None
+        with contextlib.ExitStack() as stack:
+            folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="torchtitan-objects-"))
+            if forks_environment or forks_rewards:
+                forks = stack.enter_context(contextlib.closing(ForkServer(folder, script)))
+            digests = _unspoiled(self._digests(plugins, modules, self._contents))
+            self._store(Path(folder), plugins, modules, digests, elsewhere)
+            if has_rewards and not forks_rewards:
+                stack.callback(self._note_effects, plugins, digests)
+                rewards = stack.enter_context(contextlib.closing(RewardHost(folder, script)))
+            yield folder, Hosts(forks, rewards)
+
+    def _require_no_gpu(self, plugins: Iterable[tuple[str, PluginSpec]]) -> None:
+        for key, spec in plugins:
+            if spec.is_object and (found := self._contents.get(spec.name)) and found.on_device:
+                problem = f"cannot send {spec.name} to the job: {found.on_device}"
+                raise ConfigError(f"{key}: {problem}. {_OFF_THE_GPU}")
+
+    def _note_effects(self, plugins: Plugins, before: Digests) -> None:
+        """Rewards change the script's variables, and its next call must not take that for an edit."""
+        now = {name: contents.of_uncopied(name, value) for name, value in self._passed.items()}
+        after = self._digests(plugins, ScriptModules([spec for _, spec in plugins]), now)
+        for key in after.keys() & before.keys():
+            _before_jobs[key, json.dumps(after[key], sort_keys=True)] = before[key]
+
+    def _store(
+        self,
+        folder: Path,
+        plugins: Plugins,
+        modules: ScriptModules,
+        digests: Digests,
+        elsewhere: EnvironmentSection | None,
+    ) -> None:
+        """`elsewhere` is an environment that has its own interpreter, and so needs copies too."""
+        index: dict[str, Any] = {
+            "python": sys.implementation.cache_tag,
+            "sources": {},
+            "values": {},
+        }
+        for (part, name), digest in digests.items():
+            index[part][name] = digest
         copied = [
             (key, spec)
             for key, spec in plugins
-            if elsewhere or not _is_forked(key)
+            if elsewhere or not _is_uncopied(key)
             if self._has_imported(spec) or modules.among(modules.reached([spec]))
         ]
         if elsewhere and split_library(elsewhere.factory)[0] and elsewhere.key in dict(copied):
@@ -119,16 +160,15 @@ class ScriptObjects:
         else:
             _in_fork(write)
 
-    def _index(self, plugins: Plugins, modules: ScriptModules) -> dict[str, Any]:
-        def values(spec: PluginSpec) -> dict[str, str]:
-            return modules.values(spec, self._contents.get(spec.name) if spec.is_object else None)
-
-        return {
-            "python": sys.implementation.cache_tag,
-            "sources": {name: _stub(found) for name, found in self._contents.items()},
-            "modules": self._modules,
-            "values": {spec.key: values(spec) for _, spec in plugins},
-        }
+    @staticmethod
+    def _digests(
+        plugins: Plugins, modules: ScriptModules, passed: dict[str, contents.Contents]
+    ) -> Digests:
+        found: Digests = {("sources", name): _stub(each) for name, each in passed.items()}
+        for _, spec in plugins:
+            own = passed.get(spec.name) if spec.is_object else None
+            found["values", spec.key] = modules.values(spec, own)
+        return found
 
     def _copy(self, folder: Path, plugins: Plugins) -> dict[str, Any]:
         """Write the pickles, and return their part of the index. Those of one process share a
@@ -140,9 +180,9 @@ class ScriptObjects:
             text = f"{spec.location}:{spec.name}"
             value = self._value_of(key, spec)
             if value is None or (key == _REWARD and not uses_environments(value)):
-                continue  # the job reports a missing name; such a reward runs in a fork
+                continue  # the job reports a missing name; such a reward needs no copy
             name = spec.name if spec.is_object else copies.setdefault(text, text)
-            process = "environment" if _is_forked(key) else _PROCESSES.get(key, "rollout")
+            process = "environment" if _is_uncopied(key) else _PROCESSES.get(key, "rollout")
             pickles[process][name] = value
             imported = self._contents[name].modules if spec.is_object else ()
             roots[process] += [spec, *(PluginSpec(module, "", {}) for module in imported)]
@@ -186,14 +226,21 @@ class ScriptObjects:
         while name in self._passed:
             number += 1
             name = f"{_name(value)}_{number}"
-        digest = contents.of_uncopied if _is_forked(key) else contents.Contents
+        digest = contents.of_uncopied if _is_uncopied(key) else contents.Contents
         try:
             self._contents[name] = digest(name, value)
         except pickle.PicklingError as e:
-            remedy = _OFF_THE_GPU if _is_forked(key) else REMEDY
-            raise WrongValue(f"cannot send {name} to the job: {e}. {remedy}") from e
+            raise WrongValue(f"cannot send {name} to the job: {e}. {REMEDY}") from e
         self._passed[name] = value
         return f"{SCRIPT}:{name}"
+
+
+def _unspoiled(digests: Digests) -> Digests:
+    """Without what the rewards of this process's earlier jobs have changed."""
+    return {
+        key: _before_jobs.get((key, json.dumps(digest, sort_keys=True)), digest)
+        for key, digest in digests.items()
+    }
 
 
 def _in_fork(work: Callable[[], None]) -> None:
@@ -224,7 +271,7 @@ def _stub(found: contents.Contents) -> str:
     return "\nimport ".join([f"# {found.digest}", *modules])
 
 
-def _is_forked(key: str) -> bool:
+def _is_uncopied(key: str) -> bool:
     return key == _REWARD or key.startswith("environment.")
 
 

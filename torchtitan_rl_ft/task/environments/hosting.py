@@ -94,7 +94,8 @@ class EnvironmentHost:
         if isinstance(environment, Asking):
             environment.cue, environment.mask = Cue(expected=expected), self._mask
             environment.timeout_s = self._setup.timeout_s
-        return results.of_reset(awaited(self._environment.reset(row, seed))) | {"ask": self._ask()}
+        answer = results.of_reset(awaited(self._environment.reset(row, seed)))
+        return answer | {"ask": self._ask(), "hash_seed": seeding.hash_seed()}
 
     def restore(self, snapshot: str) -> None:
         stream = io.BytesIO(base64.b64decode(snapshot))  # the run may have another format

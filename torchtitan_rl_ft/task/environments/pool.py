@@ -144,6 +144,8 @@ class Instance:
         self.first_ask: Ask | None = None
         """What an agent requests for its first reply. `reset` sets it; other environments leave it
         None."""
+        self.hash_seed = ""
+        """The worker's `seeding.hash_seed`. `reset` sets it."""
         self.model_error = ""
         """The message of a ModelError that `get_reward` has raised, or else empty."""
         self.turn, self.done = 0, False
@@ -184,6 +186,7 @@ class Instance:
         pool._holders.add(self)
         pool.control.offer(lambda: arguments)
         self.first_ask = Ask(**answer["ask"]) if answer["ask"] else None
+        self.hash_seed = answer["hash_seed"]
         return answer["messages"], answer["tools"]
 
     async def restore(self, snapshot: str) -> None:

@@ -68,6 +68,7 @@ class Template:
         self._running: _Running | None = None
         self._loaded: dict[str, Any] | None = None
         self._shares_import = True
+        self._children: list[Worker] = []  # that the template has not reaped
         self._forking = asyncio.Lock()
         self._stacks = StackLog()
         self._importing = asyncio.Semaphore(2 * len(os.sched_getaffinity(0)))
@@ -117,6 +118,8 @@ class Template:
                 greeting = await channel.ask(None, FORK_TIMEOUT_S)
                 worker = Worker(channel, greeting["pid"], self._stacks)
                 stack.pop_all()
+            if not detach:
+                self._children.append(worker)
             return worker
         except (EOFError, ConnectionError, ProcessLookupError) as e:
             returncode = await self.close()
@@ -149,7 +152,10 @@ class Template:
         self._running = self._running or await self._start()
         ours, theirs = socket.socketpair()
         with ours, theirs:
-            socket.send_fds(self._running[1], [kind], [theirs.fileno()])
+            if dead := next((worker for worker in self._children if worker.ended), None):
+                self._children.remove(dead)
+            request = template.REQUEST.pack(kind, dead.id.pid if dead else 0)
+            socket.send_fds(self._running[1], [request], [theirs.fileno()])
             return await Channel.open(ours, self._warn)
 
     async def _start(self) -> _Running:

@@ -53,6 +53,11 @@ def seed(*key: int) -> None:
         _SEEDER.apply(name)
 
 
+def hash_seed() -> str:
+    """Stands for the seed that orders this process's sets. Empty for PYTHONHASHSEED=0."""
+    return str(hash("seed")) if sys.flags.hash_randomization else ""
+
+
 def save() -> dict[str, Any]:
     loaded = filter(sys.modules.get, _GENERATORS)
     return {name: getattr(sys.modules[name], _GENERATORS[name].save)() for name in loaded}

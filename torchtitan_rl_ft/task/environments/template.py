@@ -1,6 +1,6 @@
 """The process that imports the user's code once, and forks the workers.
 
-Each request is one byte with the descriptor of a new channel, on which JSON lines follow.
+Each request is a `REQUEST` with the descriptor of a new channel, on which JSON lines follow.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ import gc
 import os
 import socket
 import stat
+import struct
 import traceback
 from pathlib import Path
 from typing import Any, NoReturn
@@ -27,6 +28,10 @@ from torchtitan_rl_ft.task.plugins.workers.child import ParentChannel
 LOAD, FORK, DETACH = b"l", b"f", b"d"
 """DETACH forks twice. The supervisor adopts that worker, and so does not kill it with rollout."""
 
+REQUEST = struct.Struct("ci")
+"""One of these kinds, and the pid of a worker to reap, or 0. A dead worker stays a zombie until the
+pool has read its exit code."""
+
 
 def serve(control_fd: int) -> None:
     hangup.unblock_for_users_code()
@@ -36,13 +41,16 @@ def serve(control_fd: int) -> None:
     control, host = socket.socket(fileno=control_fd), EnvironmentHost()
     before = _descriptors()  # in a fork of a script, `separate` deals with its descriptors
     while True:
-        request, fds, *_ = socket.recv_fds(control, 1, 1)
-        # Dead workers stay zombies until now, so that the pool can read their exit codes.
-        with contextlib.suppress(ChildProcessError):
-            while os.waitpid(-1, os.WNOHANG)[0]:
-                pass
+        data, fds, *_ = socket.recv_fds(control, REQUEST.size, 1)
         if not fds:
+            with contextlib.suppress(ChildProcessError):
+                while os.waitpid(-1, os.WNOHANG)[0]:
+                    pass
             return
+        request, dead = REQUEST.unpack(data)
+        if dead:
+            with contextlib.suppress(ChildProcessError):  # an earlier template has forked it
+                os.waitpid(dead, os.WNOHANG)
         os.set_inheritable(fds[0], False)
         with socket.socket(fileno=fds[0]) as channel:
             channel.setblocking(True)  # the user's code may have set a default timeout
@@ -50,9 +58,12 @@ def serve(control_fd: int) -> None:
                 pool = ParentChannel(fds[0], fds[0])
                 if load := pool.receive():
                     pool.send(worker.call(host, load) | _after_import({*before, *fds}))
-            elif os.fork() == 0:
+            elif (pid := os.fork()) == 0:
                 control.close()
                 _become_worker(host, channel, detach=request == DETACH)
+            elif request == DETACH:
+                with contextlib.suppress(ChildProcessError):  # the user's code ignores SIGCHLD
+                    os.waitpid(pid, 0)
 
 
 def _after_import(own: set[int]) -> dict[str, Any]:

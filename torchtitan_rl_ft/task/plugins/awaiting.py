@@ -1,21 +1,56 @@
-"""Runs a user's `async` code in a worker process."""
+"""Runs a user's `async` code in a worker process, or in a thread of the script."""
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import functools
 import inspect
 import sys
+import threading
 import traceback
+import warnings
+from collections.abc import Generator
 from typing import Any
+
+_thread = threading.local()
+
+
+def event_loop() -> asyncio.AbstractEventLoop:
+    """One for all calls, because clients may be bound to it."""
+    return _scripts_loop() if getattr(_thread, "is_borrowed", False) else _workers_loop()
 
 
 @functools.cache
-def event_loop() -> asyncio.AbstractEventLoop:
-    """One for all calls, because clients may be bound to it."""
+def _workers_loop() -> asyncio.AbstractEventLoop:
     loop = asyncio.new_event_loop()
     asyncio.set_event_loop(loop)
     return loop
+
+
+def _scripts_loop() -> asyncio.AbstractEventLoop:
+    """The thread's own if that is idle, and otherwise one that the thread keeps for this."""
+    with contextlib.suppress(RuntimeError), warnings.catch_warnings():
+        warnings.simplefilter("ignore", DeprecationWarning)
+        loop = asyncio.get_event_loop()
+        if not (loop.is_running() or loop.is_closed()):
+            return loop
+    if not hasattr(_thread, "loop"):
+        _thread.loop = asyncio.new_event_loop()
+    return _thread.loop
+
+
+@contextlib.contextmanager
+def borrowing_thread() -> Generator[None]:
+    """Lets a script's thread run event loops in this block, even inside that of a notebook."""
+    running = asyncio._get_running_loop()
+    asyncio._set_running_loop(None)
+    _thread.is_borrowed = True
+    try:
+        yield
+    finally:
+        _thread.is_borrowed = False
+        asyncio._set_running_loop(running)
 
 
 def is_async(function: Any) -> bool:

@@ -148,6 +148,20 @@ def import_module(where: str, location: str) -> ModuleType:
             raise load_error(e, f"{where}: importing {location}: {describe_error(e)}") from e
 
 
+def forget_files() -> None:
+    """Have `import_module` read each file again."""
+    _import_file.cache_clear()
+    _CLASHES.leave()
+
+
+def file_of(module: object) -> str:
+    """Empty unless it has Python source. A module that loads on first use stays unloaded."""
+    if not issubclass(type(module), ModuleType):
+        return ""
+    file = object.__getattribute__(module, "__dict__").get("__file__")
+    return file if isinstance(file, str) and file.endswith(".py") else ""
+
+
 class _NameClashes:
     """An import hook for names that both a library and a file in a plug-in's folder have."""
 
@@ -158,6 +172,9 @@ class _NameClashes:
         if self not in sys.meta_path:
             sys.meta_path.insert(sys.meta_path.index(PathFinder), self)
         self._plugins.add(plugin)
+
+    def leave(self) -> None:
+        self._plugins = set()
 
     def find_spec(self, name: str, path: Any = None, target: Any = None) -> ModuleSpec | None:
         """The library, if a plug-in has its name. A plug-in's neighbour wins, as for a script."""

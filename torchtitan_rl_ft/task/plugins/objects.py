@@ -1,7 +1,7 @@
 """Loads the objects that a script has passed to `run`. Their specs are `__main__:NAME`.
 
-A fork of the script has them already. For other processes, `cli/api/script_objects.py` writes a
-folder with a pickle for each kind of process, and an index. An environment's interpreter imports
+The script and its forks have them already. For other processes, `cli/api/script_objects.py` writes
+a folder with a pickle for each kind of process, and an index. An environment's interpreter imports
 this module, so it must work on Python 3.10 without libraries.
 """
 
@@ -17,10 +17,12 @@ import os
 import pickle
 import shutil
 import sys
+from collections.abc import Generator
+from contextvars import ContextVar
 from importlib import import_module, util
 from pathlib import Path
 from types import ModuleType
-from typing import Any
+from typing import Any, NamedTuple
 
 from torchtitan_rl_ft.base.run_folder import job_inputs
 from torchtitan_rl_ft.base.run_format import from_upgrade
@@ -43,10 +45,37 @@ REMEDY = (
     "file.py:name, in files that the script does not import"
 )
 
-passed: dict[str, Any] | None = None
-"""In a fork of the script, its objects by name."""
+
+class Script(NamedTuple):
+    """What the script itself and its forks have, and other processes lack."""
+
+    passed: dict[str, Any]
+    """Its objects by name."""
+
+    modules: dict[str, str]
+    """By a plug-in's location, the script's name for its module, if it has imported that."""
+
+
+forked: Script | None = None
+"""Set in a fork of the script."""
+
+serving: ContextVar[Script | None] = ContextVar("serving", default=None)
+"""Set while the script itself runs a reward. Its threads may run several jobs."""
 
 _entered: list[str] = []  # the variables that are being unpickled, innermost last
+
+
+@contextlib.contextmanager
+def in_script(script: Script) -> Generator[None]:
+    token = serving.set(script)
+    try:
+        yield
+    finally:
+        serving.reset(token)
+
+
+def _script() -> Script | None:
+    return serving.get() or forked
 
 
 def restorer() -> Any:
@@ -98,8 +127,8 @@ def import_folders() -> list[str]:
 
 def find(where: str, name: str) -> Any:
     """`where` is for messages. Raises ConfigError."""
-    if passed is not None and name in passed:
-        return passed[name]
+    if (script := _script()) and name in script.passed:
+        return script.passed[name]
     if name not in (files := index().get("files", ())):
         raise ConfigError(f"{where}: {MISSING}")
     require_scripts_python(where)
@@ -108,12 +137,12 @@ def find(where: str, name: str) -> Any:
 
 def copy_name(location: str, name: str) -> str:
     """For `find`, if this process gets a copy of a plug-in that is named as text. Else empty."""
-    return index().get("copies", {}).get(f"{location}:{name}", "") if passed is None else ""
+    return "" if _script() else index().get("copies", {}).get(f"{location}:{name}", "")
 
 
 def scripts_module(location: str) -> ModuleType | None:
-    """In a fork of the script, the module of a plug-in, if the script has imported it."""
-    name = None if passed is None else index().get("modules", {}).get(location)
+    """In the script or its fork, the module of a plug-in, if the script has imported it."""
+    name = script.modules.get(location) if (script := _script()) else None
     return sys.modules[name] if name else None
 
 

@@ -8,7 +8,7 @@ import functools
 import itertools
 import logging
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -22,14 +22,16 @@ from torchtitan_rl_ft.models.images.packs import ImageLost
 from torchtitan_rl_ft.task.plugins.failures import Failure
 from torchtitan_rl_ft.task.plugins.forks.client import advice_on_timeouts
 from torchtitan_rl_ft.task.plugins.protocols import PluginContext, Prompt, Response
+from torchtitan_rl_ft.task.plugins.retries import SHORT_WAIT_S
 from torchtitan_rl_ft.task.plugins.workers.channel import WorkerTimeout
 from torchtitan_rl_ft.task.plugins.workers.process import WorkerDied, WorkerRefused
 from torchtitan_rl_ft.task.rewards.conventions import SLIME
+from torchtitan_rl_ft.task.rewards.in_script import pool as script_pool
 from torchtitan_rl_ft.task.rewards.judge import Ticket
 from torchtitan_rl_ft.task.rewards.pool import Question, WorkerPool
 from torchtitan_rl_ft.task.rewards.questions import NoJudge, with_judges
 from torchtitan_rl_ft.task.rewards.scores import Score
-from torchtitan_rl_ft.task.rewards.spawning import spawn
+from torchtitan_rl_ft.task.rewards.spawning import has_users_rewards, spawn
 
 logger = logging.getLogger(__name__)
 
@@ -42,7 +44,7 @@ CROWDED = (
     "other down, lower rl.reward_concurrency"
 )
 ON_GPU = (
-    "each worker (rl.reward_workers) takes GPU memory that the job has not planned for, and "
+    "each process that runs it takes GPU memory that the job has not planned for, and "
     '"cuda" is a GPU of the job. Use the CPU, or a GPU that no engine or trainer has '
     "(docs/reference/rewards.md#reward-models)"
 )
@@ -83,6 +85,9 @@ class WorkerSettings:
 
     warn: Callable[[str], None] = logger.warning
     close_timeout_s: float = RolloutSection().cleanup_timeout
+    overtime_s: float = SHORT_WAIT_S
+    """How long a script may stay in a call after that has timed out."""
+
     epochs_per_step: float = 0.0
     images: Path | None = None
     """The folder with the packs, if the data has images."""
@@ -123,14 +128,22 @@ class PluginWorkers:
             "args": settings.args,
             "images": settings.images and str(settings.images),
         }
-        self._pool = WorkerPool(
-            functools.partial(spawn, setup),
-            size=settings.workers,
-            concurrency=settings.concurrency,
-            on_crowded=lambda: self._warn_once(CROWDED),
-            close_timeout_s=settings.close_timeout_s,
-            on_close_failed=lambda error: self._warn_once(f"close() {error}"),
-        )
+        closing: dict[str, Any] = {
+            "close_timeout_s": settings.close_timeout_s,
+            "on_close_failed": lambda error: self._warn_once(f"close() {error}"),
+        }
+        self._is_script = script_pool.is_offered() and has_users_rewards(setup)
+        self._pool: WorkerPool | script_pool.ScriptPool
+        if self._is_script:
+            self._pool = script_pool.ScriptPool(self.name, setup, settings.overtime_s, **closing)
+        else:
+            self._pool = WorkerPool(
+                functools.partial(spawn, setup),
+                size=settings.workers,
+                concurrency=settings.concurrency,
+                on_crowded=lambda: self._warn_once(CROWDED),
+                **closing,
+            )
         open_files.raise_limit()  # workers inherit it, and each call may hold connections
 
     async def greeting(self) -> dict[str, Any]:
@@ -147,6 +160,7 @@ class PluginWorkers:
 
         Raises:
             ImageLost: A function cannot get its images.
+            ScriptStuck: The script has not come back from an earlier call.
         """
         answers: list[dict[str, Any]] = []
         failure = None
@@ -154,10 +168,9 @@ class PluginWorkers:
             await self._pool.ask_in_order(questions, answers)
         except WorkerTimeout:
             limit_s = questions[len(answers)].timeout_s
-            failure = Failure(
-                f"timed out after {limit_s:g} s (rl.reward_timeout_s){advice_on_timeouts()}",
-                timed_out=True,
-            )
+            advice = "" if self._is_script else advice_on_timeouts()
+            late = f"timed out after {limit_s:g} s (rl.reward_timeout_s){advice}"
+            failure = Failure(late, timed_out=True)
         except WorkerRefused as e:
             failure = e.failure
         except WorkerDied as e:
@@ -229,6 +242,8 @@ class RewardWorkers(PluginWorkers):
                     )
                 elif result.failure.worker and not result.failure.blameless:
                     await self._replace_if_spoiled()
+                elif self._is_script and await self._is_script_spoiled(result.failure):
+                    result = replace(result, failure=replace(result.failure, blameless=True))
         finally:
             self._queue -= 1
         if self.settings.turn and not isinstance(result, Failed):
@@ -246,6 +261,14 @@ class RewardWorkers(PluginWorkers):
             await self.replace(again.failure.worker)
             if worked and not isinstance(await worked(), Failed):
                 self._worked = worked
+
+    async def _is_script_spoiled(self, failure: Failure) -> bool:
+        """Whether the last call that has worked fails now too. No fresh worker can show that a
+        failure is the sample's own, and without this test every sample might get the error reward.
+        """
+        if failure.blameless or failure.timed_out or self._worked is None:
+            return False
+        return isinstance(await self._worked(), Failed)
 
     def _note_queue(self, began_s: float) -> None:
         """Count the time of a call that has kept others waiting."""

@@ -21,6 +21,8 @@ from torchtitan_rl_ft.task.plugins.workers.process import (
     kill,
 )
 
+START_TIMEOUT_S = 300.0
+
 FEW_CALLS = 8
 """A call that has failed among many others is repeated in a worker with this many at most."""
 
@@ -63,7 +65,7 @@ class WorkerPool:
         spawn: Callable[[StackLog], Awaitable[Worker]],
         *,
         size: int,
-        start_timeout_s: float = 300.0,
+        start_timeout_s: float = START_TIMEOUT_S,
         concurrency: int = 0,
         on_crowded: Callable[[], None] = lambda: None,
         close_timeout_s: float,

@@ -17,6 +17,7 @@ from torchtitan_rl_ft.task.plugins.failures import Failure
 from torchtitan_rl_ft.task.plugins.protocols import Prompt, Response
 from torchtitan_rl_ft.task.plugins.retries import Retries, Tries, Verdict
 from torchtitan_rl_ft.task.rewards.functions import Failed, RewardWorkers
+from torchtitan_rl_ft.task.rewards.in_script.pool import ScriptStuck
 from torchtitan_rl_ft.task.rewards.scores import Score
 
 Scores = dict[int, dict[str, Score]]
@@ -60,7 +61,12 @@ class RewardSet:
         self, prompt: Prompt, responses: dict[int, Response], retries: Retries | None
     ) -> Scores:
         """Return the scores of all responses, or else the errors of those that are given up."""
-        result = await self._try(prompt, responses)
+        try:
+            result = await self._try(prompt, responses)
+        except ScriptStuck as e:
+            if retries is not None:
+                raise
+            result = Failed(self._specs[0], Failure(str(e), timed_out=True, blameless=True))
         if isinstance(result, Failed):
             if retries is None:
                 return {i: {result.spec: Score(error=result.failure.error)} for i in responses}

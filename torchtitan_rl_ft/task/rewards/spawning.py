@@ -21,6 +21,12 @@ from torchtitan_rl_ft.task.plugins.workers.process import StackLog, Worker, died
 WORKER = "torchtitan_rl_ft.task.rewards.worker"
 
 
+def has_users_rewards(setup: dict[str, Any]) -> bool:
+    """Whether a worker needs the state of the job's script, if there is one."""
+    is_users = not all(is_built_in(PluginSpec.parse(spec)) for spec in setup["specs"])
+    return setup["key"] == "rl.reward" and is_users
+
+
 async def spawn(setup: dict[str, Any], stacks: StackLog) -> Worker:
     """Start a worker that calls `worker.serve(**setup)`. Raises WorkerDied, OSError."""
     ours, theirs = socket.socketpair()
@@ -38,8 +44,7 @@ async def spawn(setup: dict[str, Any], stacks: StackLog) -> Worker:
 async def _start(setup: dict[str, Any], channel: int) -> asyncio.subprocess.Process | client.Fork:
     command = [sys.executable, "-P", "-m", WORKER, json.dumps(setup)]
     env = {**os.environ, "OMP_NUM_THREADS": "1"}
-    is_users = not all(is_built_in(PluginSpec.parse(spec)) for spec in setup["specs"])
-    if client.has_server() and setup["key"] == "rl.reward" and is_users:
+    if client.has_server() and has_users_rewards(setup):
         return await client.start(client.Program(f"{WORKER}:in_fork", setup, command, env), channel)
     return await asyncio.create_subprocess_exec(
         *bound_to_parent(command), stdin=channel, stdout=channel, env=env, start_new_session=True

@@ -35,7 +35,7 @@ from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.sections import RLSection
 from torchtitan_rl_ft.task.plugins import loading
 from torchtitan_rl_ft.task.plugins.protocols import PluginContext, Prompt, Response, describe_prompt
-from torchtitan_rl_ft.task.plugins.retries import Retries
+from torchtitan_rl_ft.task.plugins.retries import SHORT_WAIT_S, Retries
 from torchtitan_rl_ft.task.rewards.functions import RewardWorkers, WorkerSettings
 from torchtitan_rl_ft.task.rewards.programs.trial import call_timeout_s, limits_of, require_sandbox
 from torchtitan_rl_ft.task.rewards.scores import Score, weighted_sum
@@ -160,10 +160,14 @@ class WeightedRewards:
                 stack.push_async_callback(workers.close)
 
 
+def allows_overlap(rl: RLSection) -> bool:
+    """Return whether calls of the user's rewards may run at the same time."""
+    return rl.reward_workers > 1 or rl.reward_concurrency > 1 or rl.isolate_rewards
+
+
 def reward_turn(rl: RLSection) -> asyncio.Lock | None:
     """Return a lock for the calls of the user's rewards, or None if the user allows overlap."""
-    overlaps = rl.reward_workers > 1 or rl.reward_concurrency > 1 or rl.isolate_rewards
-    return None if overlaps else asyncio.Lock()
+    return None if allows_overlap(rl) else asyncio.Lock()
 
 
 async def open_rewards(
@@ -204,6 +208,7 @@ async def open_rewards(
         step=step,
         warn=warn,
         close_timeout_s=resolved.sections.rollout.cleanup_timeout,
+        overtime_s=min(SHORT_WAIT_S, resolved.sections.environment.outage_timeout_s),
         epochs_per_step=epochs_per_step,
         images=images,
         turn=turn or reward_turn(rl),

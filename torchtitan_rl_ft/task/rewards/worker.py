@@ -4,7 +4,8 @@
 greeting that describes them. It then answers JSON requests, calling the user's code in its main
 thread. A crash or a hang there costs only this process, and not the rollout role.
 
-An environment's worker imports `RewardWorker` too, for the rewards that need an episode's instance.
+An environment's worker imports `RewardWorker` too, for the rewards that need an episode's instance,
+and a script imports `Functions` (in_script/).
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ import json
 import os
 import sys
 import traceback
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Iterable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -45,10 +46,6 @@ from torchtitan_rl_ft.task.rewards.scores import Score
 if TYPE_CHECKING:
     from torchtitan_rl_ft.task.rewards.images import RewardImages
 
-_images: RewardImages | None = None
-"""Puts the images into the prompts that rewards get. `serve` sets it. It stays None in an
-environment's worker, whose rewards get the rows unchanged."""
-
 
 class RewardWorker:
     """Loads one reward function, and calls it with the arguments that its framework would pass.
@@ -58,20 +55,29 @@ class RewardWorker:
         seed: The value of `rl.seed`, for the constructor of a reward class.
         model_path: The folder of the initial model, for the constructor of a reward class.
         args: The job's settings under slime's names.
+        images: Puts the images into the prompts. An environment's rewards get the rows unchanged.
 
     Raises:
         ConfigError: The function cannot be loaded, or its parameters match no known framework.
     """
 
-    def __init__(self, spec: str, seed: int, model_path: str, args: dict[str, Any]) -> None:
+    def __init__(
+        self,
+        spec: str,
+        seed: int,
+        model_path: str,
+        args: dict[str, Any],
+        images: RewardImages | None = None,
+    ) -> None:
         # The loop must exist before the import, because the user's clients may bind to it.
         event_loop()
-        self._args = args
+        self._args, self._images = args, images
         self.function: Any = loading.find("rl.reward", spec)
         self._options = own_options(spec)
         is_partial = isinstance(self.function, functools.partial)
         got_context = False
-        if inspect.isclass(self.function.func if is_partial else self.function):
+        self.is_constructed = inspect.isclass(self.function.func if is_partial else self.function)
+        if self.is_constructed:
             context = _context(seed, model_path)
             if is_for_swift(self.function, spec):
                 self.function = swift.construct(self.function, spec, self._options, context, args)
@@ -95,8 +101,9 @@ class RewardWorker:
             A dict with the `"scores"`, or an awaitable of that dict for an `async` function.
         """
         request["prompt"] = Prompt.from_json(request["prompt"])
-        if _images:
-            request["prompt"] = _images.fill(request["prompt"], native=self.convention is NATIVE)
+        if self._images:
+            is_native = self.convention is NATIVE
+            request["prompt"] = self._images.fill(request["prompt"], native=is_native)
         request["responses"] = [Response(**response) for response in request["responses"]]
         request["options"] = self._options | request.get("options", {})
         call = RewardCall(**request, args=self._args)
@@ -148,124 +155,141 @@ def _context(seed: int, model_path: str) -> PluginContext:
     return PluginContext(seed, load_tokenizer(Path(model_path)), Path(model_path))
 
 
-def _answer(
-    workers: dict[str, RewardWorker | FilterWorker],
-    calls: OverlappingCalls,
-    request: dict[str, Any],
-) -> dict[str, Any]:
-    """Answer one request of the pool: call the function that it names, or cancel an earlier call.
+class Functions:
+    """The functions that share a worker.
 
-    An exception of the user's code becomes an answer with `"error"`. An `async` call may go on in
-    the background, and `calls` sends its answer when it ends.
+    Args:
+        key: `"rl.reward"` or `"rl.filter"`, which says what kind of function the specs name.
+        specs: The functions.
+        args: The job's settings under slime's names.
+        images: The folder with the data's images, if it has any.
+        **plugin: The `seed` and `model_path` for the constructors of the user's classes.
+
+    Raises:
+        ConfigError: A function cannot be loaded.
     """
-    if "cancel" in request:
-        return calls.cancel(request["cancel"])
-    call_id = request.pop("id")
-    ticket_fields = request.pop("ticket", None)
-    ticket = Ticket(**ticket_fields) if ticket_fields else None
-    worker = workers[request.pop("spec")]
-    try:
-        with holding(ticket), missing.watching():
-            answer = worker.start(request)
-    except (Exception, SystemExit) as e:  # The user's code may raise anything.
-        answer = failure(e)
-    if not inspect.isawaitable(answer):
-        return answer | _observations(ticket)
-    return calls.start(call_id, _finish(answer, ticket))
 
+    def __init__(
+        self,
+        key: str,
+        specs: list[str],
+        args: dict[str, Any],
+        images: str | None = None,
+        **plugin: Any,
+    ) -> None:
+        # This import is local because an environment's interpreter may lack the libraries it needs.
+        from torchtitan_rl_ft.task.rewards.images import RewardImages
 
-async def _finish(pending: Awaitable[dict[str, Any]], ticket: Ticket | None) -> dict[str, Any]:
-    """Wait for an `async` reward, and complete its answer as `_answer` does for other rewards."""
-    try:
-        with holding(ticket), missing.watching():
-            answer = await pending
-    except (Exception, SystemExit, asyncio.CancelledError) as e:
-        # Even `sys.exit()` fails only this call, because other calls may share the event loop.
-        answer = failure(e)
-    return answer | _observations(ticket)
+        self._images = RewardImages(Path(images) if images else None, Path(plugin["model_path"]))
+        reward = functools.partial(RewardWorker, args=args, images=self._images)
+        load = FilterWorker if key == "rl.filter" else reward
+        self._workers = {spec: load(spec, **plugin) for spec in specs}
+        self.rewards = {s: w for s, w in self._workers.items() if isinstance(w, RewardWorker)}
+        self.greeting = {spec: worker.greeting for spec, worker in self._workers.items()}
+        self._lists: dict[bool, Any] = {}
 
+    def start(self, request: dict[str, Any]) -> Any:
+        """Call the function that `request` names. Return the answer, or an awaitable of it.
 
-def _close(workers: dict[str, RewardWorker | FilterWorker]) -> dict[str, Any]:
-    """Remove all `workers` and close their rewards. Answer with the first error, and log each."""
-    answer: dict[str, Any] = {}
-    while workers:
-        _, worker = workers.popitem()
+        An exception of the user's code becomes an answer with `"error"`.
+        """
+        # Functions that score the same responses share TRL's argument lists. The first of their
+        # requests brings an empty dict for those lists, and the following requests reuse it.
+        self._lists = request.setdefault("lists", self._lists)
+        ticket_fields = request.pop("ticket", None)
+        ticket = Ticket(**ticket_fields) if ticket_fields else None
+        worker = self._workers[request.pop("spec")]
         try:
-            if isinstance(worker, RewardWorker):
-                worker.close()
+            with holding(ticket), missing.watching():
+                answer = worker.start(request)
+        except (Exception, SystemExit) as e:  # The user's code may raise anything.
+            answer = failure(e)
+        if inspect.isawaitable(answer):
+            return self._finish(answer, ticket)
+        return answer | self._observations(ticket)
+
+    def close(self) -> dict[str, Any]:
+        """Close the rewards, unless that is done. Answer with the first error."""
+        rewards, self.rewards = self.rewards, {}
+        return close_all(rewards.values())
+
+    async def _finish(
+        self, pending: Awaitable[dict[str, Any]], ticket: Ticket | None
+    ) -> dict[str, Any]:
+        """Wait for an `async` reward, and complete its answer as `start` does for other rewards."""
+        try:
+            with holding(ticket), missing.watching():
+                answer = await pending
+        except (Exception, SystemExit, asyncio.CancelledError) as e:
+            # Even `sys.exit()` fails only this call, because other calls may share the event loop.
+            answer = failure(e)
+        return answer | self._observations(ticket)
+
+    def _observations(self, ticket: Ticket | None) -> dict[str, Any]:
+        """Return the fields that every answer has besides its result, for the pool to act on.
+
+        They say whether the call has asked a judge. They also say whether this process holds GPU
+        memory, has failed to read an image, or has used the text of an image's relative path.
+        """
+        # Importing torch takes seconds, so CUDA is checked only if the user's code has imported it.
+        is_initialized = getattr(sys.modules.get("torch.cuda"), "is_initialized", lambda: False)
+        return {
+            "asked": bool(ticket and ticket.asked),
+            "on_gpu": is_initialized(),
+            "lost": self._images.lost,
+            "misleading_paths": self._images.has_misleading_paths,
+        }
+
+
+def close_all(rewards: Iterable[RewardWorker]) -> dict[str, Any]:
+    """Close them in reverse order. Answer with the first error, and log each."""
+    answer: dict[str, Any] = {}
+    for reward in reversed([*rewards]):
+        try:
+            reward.close()
         except (Exception, SystemExit) as e:  # The user's code may raise anything.
             traceback.print_exc()
             answer = answer or failure(e)
     return answer
 
 
-def _observations(ticket: Ticket | None) -> dict[str, Any]:
-    """Return the fields that every answer has besides its result, for the pool to act on.
+def refusal(error: ConfigError) -> dict[str, Any]:
+    """Return what takes the place of the greeting if a function cannot be loaded."""
+    return {"error": str(error), "transient": is_transient(error), "blameless": always_waits(error)}
 
-    They say whether the call has asked a judge. They also say whether this process holds GPU
-    memory, has failed to read an image, or has used the text of an image's relative path.
+
+def serve(**setup: Any) -> None:
+    """Load `Functions(**setup)`, and answer requests from stdin on stdout until the pool hangs up.
+
+    An `async` call may go on in the background, and is then answered when it ends.
     """
-    # Importing torch takes seconds, so CUDA is checked only if the user's code has imported it.
-    is_initialized = getattr(sys.modules.get("torch.cuda"), "is_initialized", lambda: False)
-    return {
-        "asked": bool(ticket and ticket.asked),
-        "on_gpu": is_initialized(),
-        "lost": _images.lost if _images else None,
-        "misleading_paths": _images.has_misleading_paths if _images else None,
-    }
-
-
-def serve(
-    key: str, specs: list[str], args: dict[str, Any], images: str | None = None, **plugin: Any
-) -> None:
-    """Load the functions, and answer requests from stdin on stdout until the pool hangs up.
-
-    If a function cannot be loaded, the worker sends that error in place of its first message, which
-    describes the functions, and ends.
-
-    Args:
-        key: `"rl.reward"` or `"rl.filter"`, which says what kind of function the specs name.
-        specs: The functions that share this process.
-        args: The job's settings under slime's names.
-        images: The folder with the data's images, if it has any.
-        **plugin: The `seed` and `model_path` for the constructors of the user's classes.
-    """
-    # This import is local because an environment's interpreter may lack the libraries it needs.
-    from torchtitan_rl_ft.task.rewards.images import RewardImages
-
-    global _images
-    _images = RewardImages(Path(images) if images else None, Path(plugin["model_path"]))
     # The user's code and its subprocesses must neither read requests nor print into the answers. So
     # the channel to the pool gets copies of stdin and stdout. The original stdin then reads
     # /dev/null, and the original stdout writes to stderr.
     calls = OverlappingCalls(os.dup(0), os.dup(1))
     os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
     os.dup2(2, 1)
-    load = FilterWorker if key == "rl.filter" else functools.partial(RewardWorker, args=args)
     try:
-        workers = {spec: load(spec, **plugin) for spec in specs}
+        functions = Functions(**setup)
     except ConfigError as e:
-        outlook = {"transient": is_transient(e), "blameless": always_waits(e)}
-        calls.channel.send({"error": str(e)} | outlook)
+        calls.channel.send(refusal(e))
         return
-    greeting = {spec: worker.greeting for spec, worker in workers.items()}
-    lists: dict[bool, Any] = {}
 
     def answer(request: dict[str, Any]) -> dict[str, Any]:
-        nonlocal lists
         if "close" in request:
-            return _close(workers)
-        # Functions that score the same responses share TRL's argument lists. The first of their
-        # requests brings an empty dict for those lists, and the following requests reuse it.
-        lists = request.setdefault("lists", lists)
-        return _answer(workers, calls, request)
+            return functions.close()
+        if "cancel" in request:
+            return calls.cancel(request["cancel"])
+        call_id = request.pop("id")
+        found = functions.start(request)
+        return calls.start(call_id, found) if inspect.isawaitable(found) else found
 
-    calls.channel.serve(greeting, answer)
-    _close(workers)  # the pool has hung up without that request
+    calls.channel.serve(functions.greeting, answer)
+    functions.close()  # the pool has hung up without that request
 
 
 def main(setup: dict[str, Any]) -> None:
-    """Run a worker. `setup` has the arguments of `serve`."""
+    """Run a worker. `setup` has the arguments of `Functions`."""
     hangup.unblock_for_users_code()
     log_stack_on_signals()
     with logging_stack_on_exit():

@@ -82,10 +82,11 @@ def has_server() -> bool:
 
 def advice_on_timeouts() -> str:
     """A sentence to append to the error of a late call. Empty in a job without a script."""
-    return has_server() * (
+    advice = (
         ". A fork of the script lacks the script's other threads: if the call waits for one, or "
         "for a lock that one held, create that on first use"
     )
+    return advice if has_server() else ""
 
 
 async def start(program: Program, channel: int) -> Fork:
@@ -114,10 +115,10 @@ async def start(program: Program, channel: int) -> Fork:
 
 
 @contextlib.contextmanager
-def address(folder: str) -> Generator[str]:
-    """A path to the socket that is short enough for one, however long the folder's is."""
+def address(folder: str, name: str = SOCKET) -> Generator[str]:
+    """A path to a socket that is short enough for one, however long the folder's is."""
     fd = os.open(folder, os.O_PATH)
     try:
-        yield f"/proc/self/fd/{fd}/{SOCKET}"
+        yield f"/proc/self/fd/{fd}/{name}"
     finally:
         os.close(fd)

@@ -16,7 +16,6 @@ import functools
 import gc
 import io
 import itertools
-import multiprocessing.pool
 import os
 import random
 import re
@@ -25,15 +24,13 @@ import stat
 import sys
 import weakref
 from collections.abc import Collection
-from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
 from torchtitan_rl_ft.base.host.forking.safety import cuda_initialized
-from torchtitan_rl_ft.task.plugins.forks import descriptors, missing
+from torchtitan_rl_ft.task.plugins.forks import descriptors, missing, stand_ins
 
 _FILES = (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom)
-_POOLS = (ThreadPoolExecutor, ProcessPoolExecutor, multiprocessing.pool.Pool)
 
 current: Inheritance | None = None
 """None unless this process descends from a fork of a script."""
@@ -43,9 +40,9 @@ class Inheritance:
     """Create it in the script, just before the fork."""
 
     def __init__(self) -> None:
-        found = _instances(*_FILES, *_POOLS, asyncio.SelectorEventLoop)
+        found = _instances(*stand_ins.kinds())
         self._files = [each for each in found if isinstance(each, _FILES)]
-        self._pools = [each for each in found if isinstance(each, _POOLS)]
+        self._stand_ins = stand_ins.StandIns(found)
         self._loops = [each for each in found if isinstance(each, asyncio.SelectorEventLoop)]
         self._has_cuda, self._random = cuda_initialized(), random.getstate()
         self._outputs: list[int] = []  # copies of stdout and stderr
@@ -60,15 +57,17 @@ class Inheritance:
         _forget_exit_handlers()
         _leave_signals_and_loop()
         self._take_output()
-        self._refuse_what_is_missing()
+        self._stand_ins.install()
+        self._refuse_cuda()
         _compute_in_one_thread()
-        self._cut_streams({*own, *_resource_trackers()})
+        self._cut_streams({*own, *_resource_trackers(), *self._stand_ins.shared_pipes()})
         descriptors.reopen_files()
         random.setstate(self._random)
 
     def separate(self) -> None:
         """Call this in each further fork, so that it shares nothing with its siblings."""
         random.setstate(self._random)  # Python reseeds it at a fork
+        missing.uses.threads = 0
         cut, listing = self._cut, descriptors.listing()
         self._cut_off([fd for fd in listing if cut and os.path.samestat(listing[fd], cut)])
         descriptors.reopen_files()
@@ -96,20 +95,7 @@ class Inheritance:
                     former.write, former.flush = stream.write, stream.flush
                 setattr(sys, attribute, stream)
 
-    def _refuse_what_is_missing(self) -> None:
-        def refusal(what: str) -> Any:
-            return functools.partial(missing.refuse, f"{what}. {missing.REMEDY}")
-
-        for pool in self._pools:
-            if isinstance(pool, multiprocessing.pool.Pool):
-                vars(pool)["_check_running"] = refusal("the script's multiprocessing pool")
-            elif isinstance(pool, ProcessPoolExecutor):
-                vars(pool)["submit"] = refusal("the script's process pool")
-            elif vars(pool).get("_threads"):
-                vars(pool)["submit"] = refusal("a thread pool that the script has used")
-        for loop in self._loops:
-            if loop.is_running():
-                vars(loop)["call_soon_threadsafe"] = refusal("the script's running event loop")
+    def _refuse_cuda(self) -> None:
         missing.uses.lacks_cuda = self._has_cuda
         if self._has_cuda and (cuda := sys.modules.get("torch.cuda")):
             vars(cuda)["_lazy_init"] = functools.partial(missing.refuse, missing.CUDA)

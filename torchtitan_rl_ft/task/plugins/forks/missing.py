@@ -10,7 +10,8 @@ from __future__ import annotations
 
 import contextlib
 import socket
-from collections.abc import Generator
+import threading
+from collections.abc import Callable, Generator, Sequence
 from dataclasses import dataclass
 from typing import NoReturn
 
@@ -18,6 +19,7 @@ REMEDY = (
     "Create it on first use, in a function with @functools.cache, and call that function's "
     "cache_clear() if the script has used it"
 )
+THREAD = f"another thread of the script, or a queue or an event that one may serve. {REMEDY}"
 CUDA = (
     "CUDA, which the script has initialized. Keep the script off the GPU until the job ends; even "
     "torch.cuda.is_available() counts, unless PYTORCH_NVML_BASED_CUDA_CHECK=1"
@@ -40,6 +42,12 @@ class Uses:
     lacks_cuda: bool = False
     written: socket.socket | None = None
     """Receives what is written to the descriptors that this fork has cut."""
+
+    queues: Sequence[Callable[[], int]] = ()
+    """Each gives the size of an inherited queue, if the script has other threads."""
+
+    threads: int = 0
+    """How many this process had at its first call. A later one may serve those queues."""
 
     def add(self, what: str) -> None:
         self.count, self.last = self.count + 1, what
@@ -64,7 +72,8 @@ def refuse(what: str, *_: object, **__: object) -> NoReturn:
 @contextlib.contextmanager
 def watching() -> Generator[None]:
     """Run a call of the user's code in this block. Raises NotInherited."""
-    before = uses.update()
+    before, sizes = uses.update(), [size() for size in uses.queues]
+    uses.threads = uses.threads or threading.active_count()
     try:
         yield
     except NotInherited:
@@ -75,5 +84,8 @@ def watching() -> Generator[None]:
         if uses.update() != before:
             raise NotInherited(uses.last) from e
         raise
+    has_grown = any(size() > was for size, was in zip(uses.queues, sizes, strict=True))
+    if has_grown and threading.active_count() <= uses.threads:
+        uses.add(THREAD)
     if uses.update() != before:
         raise NotInherited(uses.last)

@@ -24,7 +24,7 @@ import socket
 import traceback
 import warnings
 from collections.abc import Callable
-from typing import Any, NoReturn
+from typing import NoReturn
 
 from torchtitan_rl_ft.base.host import open_files, process, syscalls
 from torchtitan_rl_ft.base.host.forking.proc_files import show_as
@@ -86,9 +86,9 @@ class ScriptFork:
 
 class ForkServer:
     """The script's handle. The server listens in the private `folder`, and its forks find the
-    script's objects in `passed`. Raises OSError."""
+    script's objects in `script`. Raises OSError."""
 
-    def __init__(self, folder: str, passed: dict[str, Any]) -> None:
+    def __init__(self, folder: str, script: objects.Script) -> None:
         self.folder = folder
         self._control, theirs = socket.socketpair()
         self._control.setblocking(True)  # the script may have set a default timeout
@@ -96,7 +96,7 @@ class ForkServer:
             with client.address(folder) as address:
                 listener.bind(address)
             listener.listen(socket.SOMAXCONN)
-            main = functools.partial(_serve, passed, theirs, listener)
+            main = functools.partial(_serve, script, theirs, listener)
             self.fork = ScriptFork(main, [theirs.fileno(), listener.fileno()])
         try:
             self._control.recv(1)  # until then, it shares the positions of our files
@@ -121,12 +121,12 @@ class ForkServer:
 
 
 def _serve(
-    passed: dict[str, Any],
+    script: objects.Script,
     control: socket.socket,
     listener: socket.socket,
     inheritance: Inheritance,
 ) -> None:
-    objects.passed = passed
+    objects.forked = script
     show_as([TITLE], os.environ)
     open_files.raise_limit()
     process.adopt_orphans()

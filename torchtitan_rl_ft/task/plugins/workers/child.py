@@ -51,6 +51,11 @@ class ParentChannel:
                         os._exit(0)
                 self.send(answer)
 
+    @property
+    def has_unread(self) -> bool:
+        """Whether `receive` has read beyond its request."""
+        return bool(self._unread)
+
     def receive(self) -> Json | None:
         """The next request, or None if the parent has hung up."""
         searched = 0
@@ -71,5 +76,8 @@ class ParentChannel:
             error = f"its result or snapshot exceeds {MAX_ANSWER_BYTES >> 20} MiB"
             self.send({"error": error}, **header)
             return
+        self._write(line)
+
+    def _write(self, line: memoryview) -> None:
         while line:
             line = line[os.write(self._answers, line) :]
