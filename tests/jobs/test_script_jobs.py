@@ -8,11 +8,11 @@ import psutil
 import pytest
 from calling_model import make_calling_model
 from job_run import COMMAND, SUPERVISOR, Job
-from waiting import wait_for
 
-from torchtitan_rl_ft.base.host.process import descendants, kill
+from torchtitan_rl_ft.base.host.process import descendants
 from torchtitan_rl_ft.base.run_folder import ProcessId, RunFolder
 from torchtitan_rl_ft.task.environments import names
+from torchtitan_rl_ft.task.plugins.forks.server import TITLE
 
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(600)]
 
@@ -118,10 +118,10 @@ def series(job):
     return len(json.loads((job.folder.path / "eval_series.json").read_text())["digests"])
 
 
-def first_calls(job):
-    """By each reward worker's pid, the number of calls that it found in the script's list."""
+def calls(job):
+    """For each call of `third`, its pid and the number of calls that it found in the list."""
     lines = (job.folder.path.parent / "calls").read_text().splitlines()
-    return dict(map(int, line.split()) for line in reversed(lines))
+    return [tuple(map(int, line.split())) for line in lines]
 
 
 def finish(job, *command):
@@ -133,22 +133,21 @@ def finish(job, *command):
 
 @pytest.fixture(scope="module")
 def trained(tmp_path_factory):
-    """Its reward's worker and then its rollout were killed while the script and its neighbour were
-    gone. The script has the variables of torchrun."""
+    """Its rollout was killed while the script's file and its neighbour were gone. The script has
+    the variables of torchrun."""
     folder = tmp_path_factory.mktemp("script")
     make_calling_model(folder / "model", end_logit=3)
     (source := folder / "src").mkdir()
     (source / "train.py").write_text(SCRIPT)
     (source / "neighbour.py").write_text(NEIGHBOUR)
     with Job(folder / "run") as job:
-        job.spawn(SUPERVISOR, sys.executable, "src/train.py", "6", **TORCHRUN)
+        job.script = job.spawn(SUPERVISOR, sys.executable, "src/train.py", "6", **TORCHRUN).pid
         job.wait_step(1)
         moved = source.rename(folder / "moved")
-        [worker] = first_calls(job)
-        job.forks = [server := ProcessId.of(psutil.Process(worker).ppid()), *descendants(server)]
+        children = psutil.Process(job.script).children()
+        [server] = [ProcessId.of(c.pid) for c in children if TITLE in " ".join(c.cmdline())]
+        job.forks = [server, *descendants(server)]
         assert names.find(job.folder.path, names.IDLE, names.PLAYING, names.STEPPING)
-        kill(ProcessId.of(worker))
-        wait_for(lambda: len(first_calls(job)) == 2, "another worker", 100)
         job.strike("rollout")
         assert job.end() == 0, job.story()
         job.assert_whole()
@@ -166,9 +165,9 @@ def test_objects_of_every_kind_train_through_a_kill(trained):
         assert row["rewards/third/mean"] == pytest.approx(0.33)
         assert row["rewards/environment/mean"] > 10
         assert row["loss"] == pytest.approx(7, rel=0.01)
-    logs = (trained.folder.path / "logs/rollout").glob("*.log")
-    assert ["INFO:neighbour:the reward is shaped" in log.read_text() for log in logs] == [True] * 2
-    assert list(first_calls(trained).values()) == [0, 0, 0]
+    assert "INFO:neighbour:the reward is shaped" in trained.err()
+    assert len(made := calls(trained)) >= 12
+    assert made == [(trained.script, n) for n in range(len(made))]
     assert not any(each.alive() for each in trained.forks)
 
 
@@ -200,6 +199,43 @@ def test_only_the_script_resumes_the_run(trained):
     assert job.end("download") == 0, job.story()
     job.spawn("copy", *COMMAND, "run", "--run-folder", "copy", "--training.steps=10")
     assert job.end("copy") == 2 and "Run the script again" in job.err("copy"), job.story()
+
+
+# A script that hangs or dies in its reward ----------------------------------------------
+
+FAILING = """
+import os, sys, time
+import torchtitan_rl_ft
+
+def ones(completions, trainer_state, **_):
+    while trainer_state.global_step >= int(sys.argv[2]):
+        os._exit(9) if sys.argv[1] == "dies" else time.sleep(600)
+    return [text.count("1") for text in completions]
+
+keys = {
+    "data": {"path": [{"prompt": f"{n}>"} for n in range(10, 90)], "apply_chat_template": False},
+    "job.dump_folder": "run",
+    "training.steps": 6,
+    "fault_tolerance.replica_groups": 1,
+    "rollout": {"engines": 1, "retain_ttl": 0},
+    "rl": {"reward": ones, "reward_timeout_s": 0.5, "eval_prompts": 0, "mode": "sync"},
+    "environment.outage_timeout_s": 20,
+    "environment.error_reward": -1,
+}
+sys.exit(torchtitan_rl_ft.run(None, keys).exit_code)
+"""
+
+
+@pytest.mark.parametrize(("how", "code"), [("hangs", 1), ("dies", 9)])
+def test_the_job_saves_and_exits_without_its_script(tmp_path, how, code):
+    (tmp_path / "train.py").write_text(FAILING)
+    with Job(tmp_path / "run") as job:
+        job.spawn(SUPERVISOR, sys.executable, "train.py", how, "3")
+        assert job.end(timeout_s=300) == code, job.story()
+        assert job.left(within_s=60) == []
+        assert how == "dies" or "the script is stuck in rl.reward" in job.err(), job.story()
+        assert job.step() == 3 and [*(job.folder.path / "checkpoint").glob("step-3-*")]
+        assert all(row["reward/mean"] >= 0 for row in job.metrics())
 
 
 # The result, in a script without a `__main__` guard -------------------------------------

@@ -71,6 +71,15 @@ async def test_a_replay_that_differs_restarts_the_episode(tmp_path, what):
     assert job.runs() == {(1, 2): 3, (1, 1): 3, (2, 1): 6, (3, 1): 3}
 
 
+async def test_an_episode_of_another_hash_seed_starts_over(tmp_path, monkeypatch):
+    monkeypatch.setenv("PYTHONHASHSEED", "1")
+    job = EpisodeJob(tmp_path)
+    _, events = await lose(job, "rollout", lambda: monkeypatch.setenv("PYTHONHASHSEED", "2"))
+    recoveries = [e["data"]["recovery"] for e in events("partial") if e["phase"] == "recover"]
+    assert recoveries == ["restart"] * 3 and "another hash seed" in job.warnings[0]
+    assert job.runs() == {(1, 1): 6, (2, 1): 6, (3, 1): 3}  # no call is replayed
+
+
 async def test_a_job_that_resumes_without_its_environment_starts_its_groups_over(tmp_path):
     job = EpisodeJob(tmp_path, "add")
     await lose(job, "rollout", lambda: job.keys.pop("environment__tools"))

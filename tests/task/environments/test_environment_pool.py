@@ -350,3 +350,23 @@ async def test_a_step_does_not_outlive_the_supervisor(tmp_path, kill_role_in_a_s
     supervisor.kill()
     await process.wait_exit(orphan)
     assert living(tmp_path) == []
+
+
+async def test_a_fork_leaves_a_dead_workers_exit_code_for_the_pool(tmp_path, monkeypatch):
+    async def late(target, poll_s):  # as in a busy pool
+        await until(lambda: not target.alive(), timeout_s=30)
+        await may_look.wait()
+        return process._returncode(process._stat(target.pid))
+
+    may_look = asyncio.Event()
+    monkeypatch.setattr(process, "wait_exit", late)
+    async with opened(tmp_path, CODE, factory="Own") as pool:
+        dead = (await pool.acquire())._worker
+        process.kill(dead.id)
+        await until(lambda: not dead.id.alive(), timeout_s=30)
+        await pool.acquire()
+        may_look.set()
+        await until(lambda: dead.ended, timeout_s=30)
+        assert dead.returncode == -signal.SIGKILL
+        await pool.acquire()
+        assert not os.path.exists(f"/proc/{dead.id.pid}")

@@ -118,7 +118,7 @@ class ScriptObjects:
                 raise ConfigError(f"{key}: {problem}. {_OFF_THE_GPU}")
 
     def _note_effects(self, plugins: Plugins, before: Digests) -> None:
-        """Rewards change the script's variables, and its next call must not take that for an edit."""
+        """The script's next call must not take what rewards do to its variables for an edit."""
         now = {name: contents.of_uncopied(name, value) for name, value in self._passed.items()}
         after = self._digests(plugins, ScriptModules([spec for _, spec in plugins]), now)
         for key in after.keys() & before.keys():

@@ -47,10 +47,14 @@ class Uses:
     """Each gives the size of an inherited queue, if the script has other threads."""
 
     threads: int = 0
-    """How many this process had at its first call. A later one may serve those queues."""
+    """How many this process had at its first call. A later one may take the place of the
+    script's."""
 
     def add(self, what: str) -> None:
         self.count, self.last = self.count + 1, what
+
+    def has_no_new_thread(self) -> bool:
+        return threading.active_count() <= self.threads
 
     def update(self) -> int:
         """Add any writes since the last update, and return the count."""
@@ -85,7 +89,7 @@ def watching() -> Generator[None]:
             raise NotInherited(uses.last) from e
         raise
     has_grown = any(size() > was for size, was in zip(uses.queues, sizes, strict=True))
-    if has_grown and threading.active_count() <= uses.threads:
+    if has_grown and uses.has_no_new_thread():
         uses.add(THREAD)
     if uses.update() != before:
         raise NotInherited(uses.last)

@@ -147,9 +147,7 @@ def _unless_users(method: Any, *args: Any, **kwargs: Any) -> Any:
 def _wait(wait: Any, timeout: float | None = None) -> bool:
     """Queues, events and futures wait on a condition. The script's thread might have ended that
     wait."""
-    if (
-        not (was_notified := wait(timeout))
-        and threading.current_thread() is threading.main_thread()
-    ):
+    was_notified = wait(timeout)
+    if timeout and not was_notified and missing.uses.has_no_new_thread():
         missing.refuse(missing.THREAD)
     return was_notified
