@@ -75,7 +75,7 @@ async def test_an_episode_of_another_hash_seed_starts_over(tmp_path, monkeypatch
     monkeypatch.setenv("PYTHONHASHSEED", "1")
     job = EpisodeJob(tmp_path)
     _, events = await lose(job, "rollout", lambda: monkeypatch.setenv("PYTHONHASHSEED", "2"))
-    recoveries = [e["data"]["recovery"] for e in events("partial") if e["phase"] == "recover"]
+    recoveries = [e["recovery"] for e in events("partial") if e["phase"] == "recover"]
     assert recoveries == ["restart"] * 3 and "another hash seed" in job.warnings[0]
     assert job.runs() == {(1, 1): 6, (2, 1): 6, (3, 1): 3}  # no call is replayed
 

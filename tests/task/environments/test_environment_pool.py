@@ -360,7 +360,7 @@ async def test_a_fork_leaves_a_dead_workers_exit_code_for_the_pool(tmp_path, mon
 
     may_look = asyncio.Event()
     monkeypatch.setattr(process, "wait_exit", late)
-    async with opened(tmp_path, CODE, factory="Own") as pool:
+    async with opened(tmp_path, CODE, factory="@Own") as pool:
         dead = (await pool.acquire())._worker
         process.kill(dead.id)
         await until(lambda: not dead.id.alive(), timeout_s=30)
