@@ -222,7 +222,7 @@ BROKEN = [
     ),
     *(
         (f"--rollout.join_address {address}", [f"join_address = '{address}'", "write HOST:PORT"])
-        for address in ("7700", ":7700", "host", "host:0", "host:65536", "[::1]:7700")
+        for address in ("7700", ":7700", "host", "host:0", "host:65536", "::1:7700")
     ),
     (
         "--rollout.join_address h:1 --rollout.external_urls http://h:2",

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import dataclasses
 import json
 import math
 import signal
@@ -244,6 +245,27 @@ async def test_a_revoked_ticket_ends_its_workers_and_the_new_one_works(job):
     assert late.out.count("\n") == 1 and "the ticket was revoked, or is not for" in late.out
     job.worker()
     await job.until_serving()
+
+
+async def test_a_worker_restarts_its_engines_for_a_job_with_other_settings(tmp_path):
+    def engines():
+        return [
+            line for each in worker.tree()[1:] if "--port" in (line := " ".join(each.cmdline()))
+        ]
+
+    small = "--max-total-tokens=2400"
+    async with joinable_job(tmp_path, engine_args=[small]) as job:
+        service, worker = job.pool.service, job.worker()
+        async with service.gate.opened(patient=False):
+            await job.until_serving()
+            assert engines() and all(small in line for line in engines())
+        await job.until(lambda: not job.joined)
+        shared = service.gate._shared
+        shared.rollout = dataclasses.replace(shared.rollout, engine_args=[])
+        async with service.gate.opened(patient=False):
+            await job.until_serving()
+            assert engines() and not any(small in line for line in engines())
+        assert worker.out.count("the job's settings have changed") == 1
 
 
 async def test_a_worker_waits_for_serving_to_come_back(tmp_path):

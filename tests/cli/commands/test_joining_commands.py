@@ -52,6 +52,9 @@ def refusal(capsys, *words):
         ("0.0.0.0:7700", [], "head:7700"),
         ("0.0.0.0:7700", ["--address=outside.example"], "outside.example:7700"),
         ("10.0.0.5:7700", ["--address=outside.example:443"], "outside.example:443"),
+        ("[::]:7700", [], "head:7700"),
+        ("[2001:db8::5]:7700", [], "[2001:db8::5]:7700"),
+        ("[::]:7700", ["--address=[2001:db8::5]"], "[2001:db8::5]:7700"),
     ],
 )
 def test_the_address_of_a_ticket(run_with, capsys, monkeypatch, listens, options, address):
@@ -60,12 +63,14 @@ def test_the_address_of_a_ticket(run_with, capsys, monkeypatch, listens, options
     assert ticket(capsys, *options) == JoinKey.at(run.join_key).ticket(address)
 
 
-@pytest.mark.parametrize("address", ["host:", ":7700", "host:65536", "::1", "https://host:1"])
+@pytest.mark.parametrize(
+    "address", ["host:", ":7700", "host:65536", "::1", "[1::2::3]", "[host]:1", "https://host:1"]
+)
 def test_a_bad_address_revokes_nothing(run_with, capsys, address):
     run_with("127.0.0.1:7700")
     before = ticket(capsys)
     said = refusal(capsys, "ticket", "run", "--revoke", f"--address={address}")
-    assert f"--address {address}: write a name or IPv4 address" in said
+    assert f"--address {address}: write HOST or HOST:PORT" in said
     assert ticket(capsys) == before
 
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import socket
 
-from torchtitan_rl_ft.base.host.ports import has_port
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
+from torchtitan_rl_ft.serving.joining.address import ALL_INTERFACES, host_and_port, is_address
 from torchtitan_rl_ft.serving.joining.ticket import JoinKey
 
 
@@ -18,12 +18,12 @@ def ticket(job: Resolved, address: str | None, *, revoke: bool) -> str:
             f"the job in {run.path} takes no workers: run it with rollout.join_address = "
             '"HOST:PORT", such as "0.0.0.0:7700"'
         )
-    host, _, port = own.rpartition(":")
-    address = address or (socket.gethostname() if host == "0.0.0.0" else host)
-    address = address if ":" in address else f"{address}:{port}"
-    if not has_port(address):
+    host, port = host_and_port(own)
+    given = address or (socket.gethostname() if host in ALL_INTERFACES else own)
+    address = next(filter(is_address, (given, f"{given}:{port}")), None)
+    if address is None:
         raise ConfigError(
-            f"--address {address}: write a name or IPv4 address, as HOST or HOST:PORT"
+            f"--address {given}: write HOST or HOST:PORT, with an IPv6 address in brackets"
         )
     try:
         return (JoinKey.replace if revoke else JoinKey.at)(run.join_key).ticket(address).text

@@ -211,7 +211,8 @@ class RolloutSection:
 
     join_address: Annotated[str, Unused(when(_MODE, "rollout_only", "train_only"))] = ""
     """HOST:PORT at which other machines can join the job and generate for it, such as
-    "0.0.0.0:7700" (docs/guide/rented-machines.md). Empty: nothing listens."""
+    "0.0.0.0:7700", or "[::]:7700" to take IPv6 too (docs/guide/rented-machines.md). Empty: nothing
+    listens."""
 
     groups: list[EngineGroup] = field(default_factory=list)
     """Engine groups with their own role, model or arguments, as `[[rollout.groups]]` tables

@@ -88,6 +88,8 @@ class Gate:
         except OSError as e:
             remedy = "replace it with `torchtitan ticket RUN --revoke`"
             raise GateUnusable(f"{self._shared.folder.join_key}: {e}: {remedy}") from e
+        self._offered = await asyncio.to_thread(self._encoded_offer)
+        self._offer_digest = m.offer_digest(self._offered)
         listening = self._listen(patient)
         app = web.Application(middlewares=[self._check], client_max_size=MAX_JOIN_REQUEST_BYTES)
         app.router.add_get(m.OFFER_ROUTE, self._offer)
@@ -178,6 +180,8 @@ class Gate:
             )
         try:
             self._require_running()
+            if request.headers.get(m.OFFER_HEADER, self._offer_digest) != self._offer_digest:
+                raise RequestError(m.CHANGED, "the job's settings have changed")
             return await handler(request)
         except RequestError as e:
             return error_response(e.status, str(e))
@@ -191,17 +195,21 @@ class Gate:
         if self._ended:
             raise RequestError(m.ENDED, "the job has ended")
 
-    # Routes ---------------------------------------------------------------------------------
-
-    async def _offer(self, _: web.Request) -> web.Response:
+    def _encoded_offer(self) -> bytes:
+        """A job with other settings starts another serving role, so this holds for all of ours."""
         rollout, commands = self._shared.rollout, self._shared.commands
         layout = commands.layout(self._group)
         keys = {key: getattr(rollout, key) for key in OFFERED_KEYS}
         # A CPU and a GPU have different defaults, and the log-prob limit depends on the dtype.
         keys["engine_args"] = [f"--dtype={layout.dtype}", *engine_arguments(rollout, self._group)]
-        files = await asyncio.to_thread(read_metadata, commands.model_path(self._group))
+        files = read_metadata(commands.model_path(self._group))
         offer = m.Offer(keys, self._load, self._needs_prefix_cache, m.layout_name(layout), files)
-        return web.Response(body=msgspec.msgpack.encode(offer))
+        return msgspec.msgpack.encode(offer, order="sorted")
+
+    # Routes ---------------------------------------------------------------------------------
+
+    async def _offer(self, _: web.Request) -> web.Response:
+        return web.Response(body=self._offered)
 
     async def _manifest(self, request: web.Request) -> web.Response:
         servers, after = self._servers, request.query.get("after")

@@ -11,6 +11,8 @@ from typing import NamedTuple
 
 from aiohttp import web
 
+from torchtitan_rl_ft.serving.joining.address import host_and_port
+
 MAX_STRANGERS = 64
 """A further connection replaces the oldest, so that idle ones cannot keep workers out."""
 
@@ -21,9 +23,13 @@ ACCEPT_RETRY_S = 0.1
 
 
 def listen(address: str) -> socket.socket:
-    """Open HOST:PORT. Raises OSError."""
-    host, _, port = address.rpartition(":")
-    listening = socket.create_server((host, int(port)))
+    """Open HOST:PORT. `[::]` also takes IPv4, and a name with both kinds of address takes only
+    that. Raises OSError."""
+    host, port = host_and_port(address)
+    found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+    family, *_, own = min(found, key=lambda each: each[0] != socket.AF_INET)
+    both = host == "::" and socket.has_dualstack_ipv6()
+    listening = socket.create_server(own, family=family, dualstack_ipv6=both)
     listening.setblocking(False)
     return listening
 

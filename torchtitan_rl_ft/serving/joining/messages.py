@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 from enum import StrEnum
 from typing import Annotated, Any
 
@@ -11,6 +12,12 @@ from torchtitan_rl_ft.weights.proof import EngineLayout
 
 RELEASE_HEADER = "X-Release"
 """Every request names the worker's release. Another one is answered with 412."""
+
+OFFER_HEADER = "X-Offer"
+"""Once a worker has an `Offer`, its requests name the `offer_digest`. If the job has come back with
+another offer, it answers with CHANGED, so an engine with the old settings gets no link."""
+
+CHANGED = 409
 
 OFFER_ROUTE = "/v1/offer"
 """Answered with an `Offer` in MessagePack."""
@@ -85,6 +92,10 @@ class Reason(StrEnum):
 class Bye(msgspec.Struct, tag=True):
     reason: Reason
     text: str
+
+
+def offer_digest(encoded: bytes) -> str:
+    return hashlib.sha256(encoded).hexdigest()
 
 
 def layout_name(layout: EngineLayout) -> str:

@@ -16,12 +16,12 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ed25519
 
 from torchtitan_rl_ft.base.files import read_if_exists, write_atomic, write_once
-from torchtitan_rl_ft.base.host.ports import has_port
 from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.serving.joining.address import is_address
 
 TICKET_ENV = "TORCHTITAN_RL_FT_TICKET"
 
-_TICKET = re.compile(r"([\w.-]+:\d+)/([\w-]{43})/([\w-]{43})", re.ASCII)
+_TICKET = re.compile(r"([^/]+)/([\w-]{43})/([\w-]{43})", re.ASCII)
 
 
 @dataclass(frozen=True)
@@ -38,7 +38,7 @@ class Ticket:
     def parse(cls, text: str) -> Ticket:
         """Raises ConfigError, which does not repeat `text`."""
         found = _TICKET.fullmatch(text.strip())
-        if found is None or not has_port(found[1]):
+        if found is None or not is_address(found[1]):
             raise ConfigError(
                 "this is not a whole ticket: copy the line that `torchtitan ticket RUN` prints, "
                 "which has the form HOST:PORT/CERTIFICATE/SECRET"

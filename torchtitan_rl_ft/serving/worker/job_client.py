@@ -3,19 +3,23 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import re
 import socket
+import urllib.request
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
 import aiohttp
 import msgspec
+from yarl import URL
 
 from torchtitan_rl_ft import __version__
 from torchtitan_rl_ft.base.host.terminal import duration
 from torchtitan_rl_ft.base.liveness.clock import Deadline
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.serving.joining import messages as m
+from torchtitan_rl_ft.serving.joining.address import host_and_port
 from torchtitan_rl_ft.serving.joining.link import MAX_MESSAGE_BYTES, Link
 from torchtitan_rl_ft.serving.joining.ticket import Ticket
 from torchtitan_rl_ft.weights.manifest import Manifest, decode_manifest
@@ -33,19 +37,25 @@ class JobEnded(Exception):
     """The worker's task is done."""
 
 
+class SettingsChanged(Exception):
+    """The job has come back with another offer than the one that this worker has taken."""
+
+
 class JobUnreachable(Exception):
     """The job has not answered for as long as the worker waits."""
 
 
 class JobClient:
-    """Use it in `async with`. Its requests raise JobEnded, JobUnreachable, and ConfigError if the
-    job refuses this worker."""
+    """Use it in `async with`. Its requests raise JobEnded, SettingsChanged, JobUnreachable, and
+    ConfigError if the job refuses this worker."""
 
     def __init__(self, ticket: Ticket, wait_s: float, say: Callable[[str], None]) -> None:
         self.url, self._address = f"https://{ticket.address}", ticket.address
         self._wait_s, self._say = wait_s, say
         self._absence: Deadline | None = None
+        self._proxy = _proxy_for(ticket.address)
         self.http = aiohttp.ClientSession(
+            proxy=self._proxy,
             connector=aiohttp.TCPConnector(limit=0, ssl=aiohttp.Fingerprint(ticket.certificate)),
             headers={"Authorization": f"Bearer {ticket.secret}", m.RELEASE_HEADER: __version__},
             timeout=aiohttp.ClientTimeout(sock_connect=CONNECT_S, sock_read=STALL_S),
@@ -58,7 +68,11 @@ class JobClient:
         await self.http.close()
 
     async def offer(self) -> m.Offer:
-        return msgspec.msgpack.decode(await self._get(m.OFFER_ROUTE), type=m.Offer)
+        """Take the job's current settings. Later requests work only for as long as they hold."""
+        self.http.headers.pop(m.OFFER_HEADER, None)
+        encoded = await self._get(m.OFFER_ROUTE)
+        self.http.headers[m.OFFER_HEADER] = m.offer_digest(encoded)
+        return msgspec.msgpack.decode(encoded, type=m.Offer)
 
     async def next_manifest(self, after: str) -> Manifest:
         """Wait until the job's version is another one than that with the digest `after`."""
@@ -102,6 +116,9 @@ class JobClient:
                     f"{_NEW_TICKET}"
                 ) from None
             except (aiohttp.ClientError, OSError) as e:
+                if isinstance(e, aiohttp.ClientResponseError) and e.status == m.CHANGED:
+                    self._absence = None
+                    raise SettingsChanged from None
                 self._note_absence(e)
                 await asyncio.sleep(RETRY_S)
                 continue
@@ -112,11 +129,33 @@ class JobClient:
 
     def _note_absence(self, error: Exception) -> None:
         cause = error.os_error if isinstance(error, aiohttp.ClientConnectorError) else error
-        problem = f"no job answers at {self._address} ({str(cause) or 'timeout'})"
+        if isinstance(error, aiohttp.ClientResponseError):  # its text can have the proxy's password
+            cause = f"{error.status} {error.message}"
+        way = f" through the proxy {self._proxy.host_port_subcomponent}" if self._proxy else ""
+        problem = f"no job answers at {self._address}{way} ({str(cause) or 'timeout'})"
         if self._absence is None and self._wait_s:
             self._say(f"{problem}; trying for {duration(self._wait_s)}")
         self._absence = self._absence or Deadline(self._wait_s)
         if self._absence.expired():
-            raise JobUnreachable(
-                f"{problem}: check that the job runs, and that this machine can reach that port"
-            )
+            remedy = "this machine can reach that port"
+            if self._proxy:
+                remedy = "the proxy allows that port, or add the job's host to NO_PROXY"
+            raise JobUnreachable(f"{problem}: check that the job runs, and that {remedy}")
+
+
+def _proxy_for(address: str) -> URL | None:
+    """The proxy that HTTPS_PROXY and NO_PROXY choose. Raises ConfigError.
+
+    aiohttp's `trust_env` would also read ~/.netrc, whose password conflicts with the ticket's.
+    """
+    named = urllib.request.getproxies().get("https")
+    if not named or any(map(urllib.request.proxy_bypass, (address, host_and_port(address)[0]))):
+        return None
+    with contextlib.suppress(ValueError):
+        proxy = URL(named if "://" in named else f"http://{named}")
+        if proxy.scheme == "http" and proxy.host:
+            return proxy
+    raise ConfigError(
+        "HTTPS_PROXY must have the form http://[USER:PASSWORD@]HOST:PORT: correct it, or add the "
+        "job's host to NO_PROXY"
+    )

@@ -41,7 +41,7 @@ from torchtitan_rl_ft.serving.engines.records import EngineRecords
 from torchtitan_rl_ft.serving.engines.shared import Shared
 from torchtitan_rl_ft.serving.engines.slot import Slot
 from torchtitan_rl_ft.serving.joining import messages as m
-from torchtitan_rl_ft.serving.worker.job_client import RETRY_S, JobClient, JobEnded
+from torchtitan_rl_ft.serving.worker.job_client import RETRY_S, JobClient, JobEnded, SettingsChanged
 from torchtitan_rl_ft.serving.worker.relay import Relay
 from torchtitan_rl_ft.serving.worker.weights import LocalWeights
 from torchtitan_rl_ft.supervisor.launchers.base import Place, Process, ProcessSpec
@@ -69,7 +69,13 @@ class Worker:
 
     async def run(self) -> None:
         """Runs until cancelled. Raises PoolFailed, OSError, and the errors of `JobClient`."""
-        offer = await self._job.offer()
+        while True:
+            try:
+                return await self._serve(await self._job.offer())
+            except SettingsChanged:
+                self._say("the job's settings have changed, so the engines start again")
+
+    async def _serve(self, offer: m.Offer) -> None:
         if odd := [name for name in offer.files if not is_metadata(name)]:
             raise ConfigError(f"the job has sent {odd[0]!r}, which is no file of a model")
         rollout = self._rollout(offer)

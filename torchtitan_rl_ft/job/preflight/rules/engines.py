@@ -6,10 +6,10 @@ import re
 from collections.abc import Iterator
 from urllib.parse import urlsplit
 
-from torchtitan_rl_ft.base.host.ports import has_port
 from torchtitan_rl_ft.config.derived.groups import engine_groups
 from torchtitan_rl_ft.job.preflight.rules import engine_arguments
 from torchtitan_rl_ft.job.preflight.rules.job import CheckedJob
+from torchtitan_rl_ft.serving.joining.address import is_address
 
 EXTERNALS = "rollout.external_urls"
 JOIN = "rollout.join_address"
@@ -66,8 +66,8 @@ def join_address(job: CheckedJob) -> Iterator[str]:
     rollout = job.resolved.sections.rollout
     if not rollout.join_address:
         return
-    if not has_port(rollout.join_address):
-        yield job.broken('write HOST:PORT, such as "0.0.0.0:7700"', JOIN)
+    if not is_address(rollout.join_address):
+        yield job.broken('write HOST:PORT, such as "0.0.0.0:7700" or "[::]:7700"', JOIN)
     if not any(group.role == "regular" for group in engine_groups(rollout)):
         yield job.broken("workers need a regular group to join", JOIN, "rollout.groups")
     if rollout.external_urls:
