@@ -1,7 +1,9 @@
 """The lock file agrees with pyproject.toml, and fits every user's machine and index."""
 
 import re
+import sys
 import tomllib
+from importlib.metadata import packages_distributions
 from pathlib import Path
 
 import pytest
@@ -15,6 +17,7 @@ from bootstrap.environment import NEWEST_PYTHON, OLDEST_PYTHON, TESTED_PYTHON
 ROOT = Path(__file__).parents[2]
 PYPROJECT = (ROOT / lock.PYPROJECT).read_text()
 HEADER, *LINES = (ROOT / lock.LOCK).read_text().splitlines(keepends=True)
+IMPORT = re.compile(r"^ *(?:from (\w+)[\w.]* import |import (\w+)[\w.]*(?: as \w+| +#|$))", re.M)
 
 
 def test_the_lock_was_made_from_these_requirements():
@@ -27,6 +30,26 @@ def test_the_files_agree_on_the_versions_of_python():
     assert (minors[0], minors[-1]) == (OLDEST_PYTHON, NEWEST_PYTHON)
     assert (ROOT / ".python-version").read_text() == f"{TESTED_PYTHON}\n"
     assert TESTED_PYTHON in minors
+
+
+def test_every_imported_library_is_declared_with_a_lowest_version():
+    project = tomllib.loads(PYPROJECT)["project"]
+    extras = (needs for name, needs in project["optional-dependencies"].items() if name != "dev")
+    needs = map(Requirement, sum(extras, project["dependencies"]))
+    bounded = {
+        canonicalize_name(need.name)
+        for need in needs
+        if any(each.operator in (">=", "==") for each in need.specifier)
+    }
+    files = list((ROOT / project["name"]).rglob("*.py"))
+    imported = {a or b for file in files for a, b in IMPORT.findall(file.read_text())}
+    # An engine's interpreter imports these files by their own names.
+    own = {path.stem for path in (ROOT / project["name"] / "models" / "platform").iterdir()}
+    libraries = imported - sys.stdlib_module_names - own - {project["name"]}
+    assert {"torch", "wandb", "yaml"} <= libraries
+    providers = packages_distributions()
+    named = {name: set(map(canonicalize_name, providers.get(name, [name]))) for name in libraries}
+    assert [name for name in named if bounded.isdisjoint(named[name])] == []
 
 
 def test_only_a_change_of_the_requirements_outdates_the_lock():
