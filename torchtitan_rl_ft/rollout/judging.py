@@ -142,6 +142,7 @@ async def open_environment(
     pool = await (_patiently(opening, resolved, warn) if waits else opening())
     if waits:
         _keep_control(pool.control, config.environment.key, resolved)
+        pool.tools.keep_in(resolved.run_folder.plugins / "tools.json", code_fingerprint(config))
     pool.epochs_per_step = epochs_per_step
     environment = JobEnvironment(config, codec, chat, pool, warn)
     async with contextlib.aclosing(environment):

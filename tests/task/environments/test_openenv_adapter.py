@@ -10,6 +10,7 @@ from optional_libraries import INSTALL_S
 
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.task.environments.adapters.openenv import load
+from torchtitan_rl_ft.task.environments.pool import InstanceLost
 from torchtitan_rl_ft.task.environments.protocol import Busy
 
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(INSTALL_S + 180)]
@@ -135,15 +136,16 @@ async def test_a_worker_answers_pings_while_another_waits_for_its_session(url, t
         second.release()
 
 
-async def test_a_server_that_has_only_raised_gets_a_warning(url, tmp_path):
+async def test_a_server_that_has_only_raised_fails_the_call(url, tmp_path):
     async with opened(tmp_path, "", factory=f"{url}/walk") as pool:
         walk = await pool.acquire()
         await walk.reset(ROW, 0)
         await walk.step(move(*["up"] * 32), "episode", 1)  # the model's mistake
         assert not pool.warnings
-        await walk.step(move(*["left"] * 32), "episode", 2)
-        first, again = pool.warnings
-        assert "failed on the server: There is a wall." in first and "failed in all" in again
+        with pytest.raises(InstanceLost, match="failed in all"):
+            await walk.step(move(*["left"] * 32), "episode", 2)
+        (first,) = pool.warnings
+        assert "failed on the server: There is a wall." in first
         walk.release()
 
 

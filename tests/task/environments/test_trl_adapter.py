@@ -8,8 +8,9 @@ import pytest
 from environment_pools import ROW, call, opened, reply, started
 
 from torchtitan_rl_ft.config.errors import ConfigError
-from torchtitan_rl_ft.task.environments.pool import NEVER_SUCCEEDS_CALLS, InstanceLost
+from torchtitan_rl_ft.task.environments.pool import InstanceLost
 from torchtitan_rl_ft.task.environments.schemas import json_schema
+from torchtitan_rl_ft.task.environments.tool_record import NEVER_SUCCEEDS_CALLS
 from torchtitan_rl_ft.task.plugins.protocols import Prompt, Response
 from torchtitan_rl_ft.task.rewards.conventions import RewardCall, detect, uses_environments
 from torchtitan_rl_ft.task.rewards.scores import Score
@@ -123,10 +124,23 @@ async def test_errors_are_observations_and_only_those_of_tools_warn(tmp_path):
         for message, text in zip(step.messages, ("not found", "'x'", "too many"), strict=True):
             assert message["error"] and text in message["content"]
         assert pool.warnings == []
-        step = await instance.step(reply(*[call("broken")] * 2 * NEVER_SUCCEEDS_CALLS), "e", 2)
+        step = await instance.step(reply(*[call("broken")] * (NEVER_SUCCEEDS_CALLS - 1)), "e", 2)
         assert step.messages[0]["content"] == "{'error': 'no'}"
-        first, again = pool.warnings
-        assert "ValueError: no (mine.py:" in first and "failed in all" in again
+        with pytest.raises(InstanceLost, match="broken has failed in all.*ValueError: no") as lost:
+            await instance.step(reply(call("broken")), "e", 3)
+        assert lost.value.failure.blameless and "mine.py" in lost.value.failure.traceback
+        (first,) = pool.warnings
+        assert "ValueError: no (mine.py:" in first
+
+
+@pytest.mark.parametrize(("given", "seen"), [(None, "1"), ("0", "0")])
+async def test_the_agents_sdk_uploads_no_episode_unless_asked(tmp_path, monkeypatch, given, seen):
+    name = "OPENAI_AGENTS_DISABLE_TRACING"
+    monkeypatch.setenv(name, given) if given else monkeypatch.delenv(name, raising=False)
+    code = f"import os\nA = os.environ[{name!r}]\ndef read() -> str:\n    'Read.'\n    return A"
+    async with opened(tmp_path, code, tools="@read") as pool:
+        step = await (await started(pool)).step(reply(call("read")), "e", 1)
+        assert step.messages[0]["content"] == seen
 
 
 async def test_a_dict_of_factories_without_prompts(tmp_path):

@@ -13,7 +13,6 @@ import hashlib
 import logging
 import os
 import shutil
-from collections import Counter
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -35,6 +34,7 @@ from torchtitan_rl_ft.task.environments.hosting import Answer, Setup
 from torchtitan_rl_ft.task.environments.masking import Mask
 from torchtitan_rl_ft.task.environments.processes import Template, accepted, call
 from torchtitan_rl_ft.task.environments.protocol import Message, Tool
+from torchtitan_rl_ft.task.environments.tool_record import ToolRecord
 from torchtitan_rl_ft.task.environments.worker import OVERTIME_S
 from torchtitan_rl_ft.task.plugins.controls import Control
 from torchtitan_rl_ft.task.plugins.failures import Failure
@@ -71,9 +71,6 @@ MAX_BUSY_RETRY_S = 5.0
 UNCLAIMED_S = 3600.0
 """How long a step's result is kept on disk for a restarted rollout role to collect, beyond the
 step's own time limit."""
-
-NEVER_SUCCEEDS_CALLS = 32
-"""A tool that has failed this many times without a single success gets a warning."""
 
 
 class InstanceLost(Exception):
@@ -219,8 +216,9 @@ class Instance:
         if not answer:
             answer = await self._ask("step", job=pool._job, cue=vars(cue or Cue()), **request)
         pool._progress_s = clock.now()
-        for name, failure in answer.pop("calls"):
-            pool._count_call(name, failure)
+        if broken := pool.tools.add(answer.pop("calls")):
+            self._failed = True  # a new worker may repair the tool
+            raise InstanceLost(replace(broken, error=f"step: {broken.error}"))
         self.turn, self.done = turn, answer["done"]
         ask = answer["ask"] and Ask(**answer["ask"])
         return Step(
@@ -381,8 +379,7 @@ class EnvironmentPool:
         # These instances wait in `reset` because the environment is busy. The oldest comes first.
         self._waiting: dict[Instance, asyncio.Event] = {}
         self._progress_s = 0.0
-        self._failures: Counter[str] = Counter()
-        self._succeeded: set[str] = set()
+        self.tools = ToolRecord(warn, resolved.sections.rl.check_reward)
         self._once = Once()
         self._closed = False
         self._holders: set[Instance] = set()
@@ -551,23 +548,6 @@ class EnvironmentPool:
             report(f"{self._config.key}: the clean-up of a worker has failed: {e}{limit}")
         except WorkerDied as e:  # it may have been killed before this request
             logger.info("a worker has not finished its clean-up: %s", e)
-
-    def _count_call(self, tool: str, failure: Answer | None) -> None:
-        """Record the outcome of one tool call, where `failure` is None for a success.
-
-        Warn at a tool's first failure, and again if it has failed many times without a success.
-        """
-        if failure is None:
-            self._succeeded.add(tool)
-            return
-        self._failures[tool] += 1
-        count = self._failures[tool]
-        error = failure["error"]
-        if count == 1:
-            logger.info("the tool %s failed:\n%s", tool, failure["traceback"])
-            self._warn(f"the tool {tool} {error}. The model gets such errors as the result")
-        elif count == NEVER_SUCCEEDS_CALLS and tool not in self._succeeded:
-            self._warn(f"the tool {tool} has failed in all of its {count} calls. The last {error}")
 
     def _close_failed(self, error: InstanceLost) -> None:
         """Report that an environment's `close` has failed: as a warning the first time, and later

@@ -8,6 +8,7 @@ function that makes an instance in a worker. To add one, write `NAME.py` here, a
 from __future__ import annotations
 
 import importlib
+import os
 from collections.abc import Callable
 from typing import Any
 
@@ -25,6 +26,7 @@ def load(
 ) -> Callable[[], Environment]:
     """`adapter` is `EnvironmentSection.adapter`. Raises ConfigError."""
     kept_code.use()
+    os.environ.setdefault("OPENAI_AGENTS_DISABLE_TRACING", "1")  # it would upload every episode
     if adapter not in ("trl", "agent"):  # a module may have these names
         name = name.removeprefix(f"{adapter}:")
     extra = {"trl": [tools], "skyrl": [max_turns], "openenv": [restarted]}.get(adapter, [])
