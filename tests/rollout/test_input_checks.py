@@ -184,10 +184,22 @@ async def test_a_restarted_role_does_not_repeat_a_check_that_has_passed(start):
     assert not Path("calls").exists()
 
 
-async def test_a_slow_reward_delays_the_start_only_up_to_the_limit(start, monkeypatch):
-    monkeypatch.setattr(reward_probe, "LIMIT_S", 0.1)
-    (warning,) = await start("checked_rewards:hangs", "--rl.reward_timeout_s=1000")
-    assert "too slow" in warning
+async def test_a_slow_reward_is_checked_on_one_whole_row(probe, monkeypatch):
+    monkeypatch.setattr(reward_probe, "LIMIT_S", 0.0)
+    seen = set()
+
+    def reward(prompt, response):
+        seen.add(str(prompt.answer))
+        return response.isdigit() and int(response) == prompt.answer
+
+    assert "works with 44:" in await probe(reward, "44", "45", "46")
+    assert seen == {"44"}
+
+
+async def test_a_reward_that_hangs_delays_the_start_only_by_its_own_limit(start, monkeypatch):
+    monkeypatch.setattr(input_checks, "LIMIT_S", 0.01)
+    (warning,) = await start("checked_rewards:hangs", "--rl.reward_timeout_s=0.1")
+    assert "goes on with fewer rows" in warning
 
 
 async def test_the_check_lets_the_functions_of_a_file_share_their_state(tmp_path, monkeypatch):

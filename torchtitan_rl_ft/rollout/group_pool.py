@@ -42,6 +42,7 @@ from torchtitan_rl_ft.rollout.prompt_lengths import TOO_LONG_REMEDY
 from torchtitan_rl_ft.rollout.response_keeper import ResponseKeeper
 from torchtitan_rl_ft.rollout.schedule import Groups, Plan
 from torchtitan_rl_ft.rollout.sealing import AcceptedGroup, group_arrays
+from torchtitan_rl_ft.rollout.set_metrics import dropped_metrics
 from torchtitan_rl_ft.rollout.starvation import RolloutStalled
 from torchtitan_rl_ft.rollout.teacher import Teacher
 from torchtitan_rl_ft.rollout.transcript import sums_of
@@ -449,6 +450,9 @@ class GroupPool:
             arrays = await self._arrays(group_id, scored)
         except GroupDropped as e:
             self._require_droppable(prompt, str(e))
+            if self._config.data.sets:
+                rewards = e.group.rewards if isinstance(e, GroupFiltered) else ()
+                self._context.metrics.of_sets.update(dropped_metrics(prompt.data_set, rewards))
             if isinstance(e, GroupFiltered):
                 self.responses.add_dropped(group_id, prompt, e.group, str(e))
             sums = sums_of(x.transcript for x in partial.episodes if x.transcript)

@@ -243,11 +243,15 @@ class Inputs:
                 continue
             key = reward_key(self.resolved.sections, name)
             probe = RewardProbe(rewards.by_set.get(name, rewards), self.codec, key)
+            slow = (
+                f"the reference check has taken {LIMIT_S:g} s, and goes on with fewer rows. To "
+                "skip it, set rl.check_reward = false"
+            )
+            notice = asyncio.get_running_loop().call_later(LIMIT_S, warn, of_set(name, slow))
             try:
                 await probe.run(view._probed, view._with_open_tag)
-            except TimeoutError:
-                slow = f"the reward is too slow to finish the reference check in {LIMIT_S:g} s"
-                warn(of_set(name, slow))
+            finally:
+                notice.cancel()
             problems += (of_set(name, f"{problem}. {OVERRULE}") for problem in probe.problems)
         if problems:
             raise WrongReward(problems)

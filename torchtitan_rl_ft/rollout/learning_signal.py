@@ -1,25 +1,46 @@
-"""Fails a run that has had nothing to learn from.
+"""Fails a run that has had nothing to learn from, as a whole or in one of its parts: a set of its
+mixture, or the function that tells right answers from wrong ones.
 
-Both checks read what the run has stored, so a restart or a resume does not change their verdicts.
+All checks read what the run has stored, so a restart or a resume does not change their verdicts.
 """
 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
 from torchtitan_rl_ft.base.events.metric_rows import read_metrics
-from torchtitan_rl_ft.config.derived.set_rewards import job_reward_specs
+from torchtitan_rl_ft.config.derived.set_rewards import (
+    job_reward_specs,
+    reward_key,
+    set_rewards,
+    term_names,
+)
+from torchtitan_rl_ft.config.derived.windows import groups_per_batch
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.sections import Sections
 from torchtitan_rl_ft.config.sections.rl import RLSection
 from torchtitan_rl_ft.journal.errors import JournalStateError
 from torchtitan_rl_ft.journal.messages import INNER_NORM
 from torchtitan_rl_ft.journal.store import Journal
+from torchtitan_rl_ft.rollout.evaluation.accuracy import JUDGES, LOGGED_AS
 from torchtitan_rl_ft.rollout.starvation import NothingToLearn
 
+FLAT_PROMPTS = 16
+"""A rare set may have had only equal rewards by chance. It is judged from this many prompts on, or
+from one batch's worth if that is less."""
+
+Row = Mapping[str, Any]
+
+_COMPLETE = "To complete and export it regardless, set rl.check_reward = false"
+_INSPECT = (
+    "Read some responses with `torchtitan samples`, and try a right answer with `torchtitan "
+    "preview --response`"
+)
+_EQUAL = f"all responses to each prompt got the same reward. {_INSPECT}"
 _UNSCORED = (
     "no response got a reward. None, NaN and infinity leave a response unscored, so check that "
     "the reward function has a `return`"
@@ -27,7 +48,8 @@ _UNSCORED = (
 
 
 def require_rewards(config: Sections, journal: Journal) -> None:
-    """Raise ConfigError if the run has `rl.max_dropped_batches` batches, and no reward in any."""
+    """Raise ConfigError if the run has `rl.max_dropped_batches` batches, and no reward in any.
+    The same holds for a set, and the batches that have it."""
     rl = config.rl
     needs_rewards = job_reward_specs(config) or not rl.teacher
     if not (rl.check_reward and needs_rewards) or len(journal.plan) < rl.max_dropped_batches:
@@ -40,6 +62,12 @@ def require_rewards(config: Sections, journal: Journal) -> None:
                 f"in the run's first {len(journal.plan)} batches, {_UNSCORED}. To train on "
                 "regardless, set rl.check_reward = false"
             )
+        for name in _trained_sets(config):
+            if _is_never_scored(name, journal, rl.max_dropped_batches):
+                raise ConfigError(
+                    f"{_describe(config, name)}: in its first {rl.max_dropped_batches} batches, "
+                    f"{_UNSCORED}. To train on regardless, set rl.check_reward = false"
+                )
 
 
 def require_gradient(rl: RLSection, metrics: Path, steps: int) -> None:
@@ -58,26 +86,153 @@ def require_gradient(rl: RLSection, metrics: Path, steps: int) -> None:
     if not is_scored:
         cause = _UNSCORED
     elif is_flat:
-        cause = (
-            "all responses to each prompt got the same reward. Read some with `torchtitan "
-            "samples`, and try a right answer with `torchtitan preview --response`"
-        )
+        cause = _EQUAL
     else:
         cause = "the rewards differed, so check the loss, the advantages and rl.mask_truncated"
     raise NothingToLearn(
-        f"the run learned nothing, because no step up to step {steps} had a gradient: {cause}. To "
-        "complete and export it regardless, set rl.check_reward = false"
+        f"the run learned nothing, because no step up to step {steps} had a gradient: {cause}. "
+        f"{_COMPLETE}"
     )
 
 
-def _may_have_gradient(rl: RLSection, row: Mapping[str, Any]) -> bool:
+def require_parts(config: Sections, metrics: Path, steps: int) -> None:
+    """Raise NothingToLearn if `metrics` shows that a part has taught nothing in `steps`."""
+    if not config.rl.check_reward:
+        return
+    parts: list[_Set | _Accuracy] = [_Set(config, name) for name in _trained_sets(config)]
+    parts += _accuracies(config)
+    unknown = set(range(1, steps + 1))
+    for row in read_metrics(metrics):
+        # A step that was trained again has several rows, and counts once.
+        is_new = row.get("step") in unknown
+        unknown.discard(row.get("step"))
+        if not (parts := [part for part in parts if not part.has_taught(row, is_new)]):
+            return
+    if not unknown and (problems := list(filter(None, (part.problem() for part in parts)))):
+        more = f" ({len(problems) - 1} more like it)" if problems[1:] else ""
+        raise NothingToLearn(f"up to step {steps}, {problems[0]}{more}. {_COMPLETE}")
+
+
+@dataclass
+class _Set:
+    """Follows one set of a mixture through the steps."""
+
+    config: Sections
+    name: str
+    trained: int = 0
+    dropped: int = 0
+    is_scored: bool = False
+    is_cut: bool = True
+
+    def has_taught(self, row: Row, is_new: bool) -> bool:
+        rl, own = self.config.rl, f"sets/{self.name}/"
+        self.trained += is_new * row.get(f"{own}prompts", 0)
+        self.dropped += is_new * row.get(f"{own}dropped", 0)
+        if row.get(f"{own}reward/mean") is None:
+            return False
+        self.is_scored = True
+        if rl.mask_truncated and row.get(f"{own}truncated/fraction") == 1:
+            return False
+        self.is_cut = False
+        return row.get(f"{own}zero_signal/fraction") != 1 or _learns_from_equal_rewards(rl)
+
+    def problem(self) -> str:
+        enough = min(FLAT_PROMPTS, groups_per_batch(self.config.rl, self.config.fault_tolerance))
+        if self.trained and not self.is_scored:
+            cause = _UNSCORED
+        elif self.trained + self.dropped < enough:
+            return ""
+        elif not self.trained:
+            cause = f"all of its {self.dropped} prompts were dropped. {_INSPECT}"
+        elif self.is_cut:
+            cause = "rl.mask_truncated left out every response; raise rollout.max_response_tokens"
+        else:
+            cause = _EQUAL
+        return f"{_describe(self.config, self.name)} gave no gradient: {cause}"
+
+
+@dataclass
+class _Accuracy:
+    """Follows one metric that tells right answers from wrong ones. Other terms of the reward, such
+    as one for the format, give a gradient even if no answer is ever right."""
+
+    key: str
+    of_part: str
+    """A metric that the row of each step with this part has."""
+
+    enough_steps: int
+    is_required: bool
+    """Whether the function must give this value. Otherwise it may log none."""
+
+    steps: int = 0
+    values: set[float] = field(default_factory=set)
+
+    def has_taught(self, row: Row, is_new: bool) -> bool:
+        self.steps += is_new and self.of_part in row
+        if (value := row.get(self.key)) is not None:
+            self.values.add(value)
+        return len(self.values) > 1 or any(value > 0 for value in self.values)
+
+    def problem(self) -> str:
+        if self.steps < self.enough_steps or not (self.values or self.is_required):
+            return ""
+        found = f"was always {min(self.values):g}" if self.values else "never had a value"
+        return f"no answer counted as right, because {self.key} {found}. {_INSPECT}"
+
+
+def _accuracies(config: Sections) -> Iterator[_Accuracy]:
+    """Those that have a weight in the reward."""
+    rl, rewards = config.rl, set_rewards(config)
+    for name in () if rl.teacher else _trained_sets(config) or [""]:
+        specs, weights = rewards[name]
+        functions = [f for f, weight in zip(term_names(specs), weights, strict=True) if weight]
+        own, of_part = (f"sets/{name}/", f"sets/{name}/prompts") if name else ("", "groups")
+        for function in functions:
+            if function in (*rl.judges, *JUDGES):
+                key = f"{own}rewards/{function}/mean"
+                yield _Accuracy(key, of_part, rl.max_dropped_batches, is_required=True)
+        logged = [f"rewards/{function}/{key}" for function in functions for key in LOGGED_AS]
+        if name:
+            logged = [f"{own}accuracy"] if all(weights) else []
+        for key in logged:
+            yield _Accuracy(key, of_part, rl.max_dropped_batches, is_required=False)
+
+
+def _trained_sets(config: Sections) -> list[str]:
+    return [table.name for table in config.data.sets if table.weight != 0]
+
+
+def _describe(config: Sections, name: str) -> str:
+    specs = ", ".join(set_rewards(config)[name].specs)
+    return f"data set {name}" + f" ({reward_key(config, name)}: {specs})" * bool(specs)
+
+
+def _is_never_scored(name: str, journal: Journal, batches: int) -> bool:
+    """Whether so many batches have drawn from the set, the newest among them, and it has never got
+    a reward. Raises JournalStateError."""
+    own, count = f"sets/{name}/", 0
+    for step in range(len(journal.plan), 0, -1):
+        meta = journal.batch_info(journal.plan[step].batch_id)[0]
+        unscored = meta.get(f"{own}dropped_unscored", 0)
+        if f"{own}reward/mean" in meta or meta.get(f"{own}dropped", 0) > unscored:
+            return False
+        if not (count := count + bool(unscored or f"{own}prompts" in meta)):
+            return False
+    return count >= batches
+
+
+def _may_have_gradient(rl: RLSection, row: Row) -> bool:
     """The norm is missing if its report was lost. It can also be above 0 by rounding and weight
     decay alone, which move the policy away from a KL reference and from a window's start."""
-    own_code = rl.loss_function or rl.advantage_function
-    if _is_flat(row) and not (own_code or rl.teacher or rl.entropy_coef or rl.kl_reference):
+    if _is_flat(row) and not _learns_from_equal_rewards(rl):
         return False
     return row.get(INNER_NORM, row.get("grad_norm")) != 0
 
 
-def _is_flat(row: Mapping[str, Any]) -> bool:
+def _learns_from_equal_rewards(rl: RLSection) -> bool:
+    own_code = rl.loss_function or rl.advantage_function
+    return bool(own_code or rl.teacher or rl.entropy_coef or rl.kl_reference)
+
+
+def _is_flat(row: Row) -> bool:
     return row.get("zero_signal/fraction") == 1

@@ -31,7 +31,11 @@ from torchtitan_rl_ft.rollout.context import RolloutContext
 from torchtitan_rl_ft.rollout.deadlock import DeadlockGuard
 from torchtitan_rl_ft.rollout.evaluation.evaluator import Evaluator
 from torchtitan_rl_ft.rollout.group_pool import GroupPool
-from torchtitan_rl_ft.rollout.learning_signal import require_gradient, require_rewards
+from torchtitan_rl_ft.rollout.learning_signal import (
+    require_gradient,
+    require_parts,
+    require_rewards,
+)
 from torchtitan_rl_ft.rollout.serving_client import ServedPolicy
 from torchtitan_rl_ft.rollout.starvation import RolloutStalled
 from torchtitan_rl_ft.rollout.wrong_engines.guard import EngineGuard
@@ -205,6 +209,7 @@ class RolloutLoop:
             self._ledger.flush_metrics()
             rl, step = context.config.rl, policy.version.step
             await asyncio.to_thread(require_gradient, rl, context.run.metrics, step)
+            await asyncio.to_thread(require_parts, context.config, context.run.metrics, step)
         exported = await race(self._export_final(policy), self._until_overtaken(policy))
         if exported and policy == context.policy.serving(context.journal.tip):
             done = "steps are committed" if context.trains else "rollouts are dumped"

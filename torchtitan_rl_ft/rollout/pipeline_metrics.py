@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterable
 from typing import Any
 
@@ -23,6 +24,8 @@ class PipelineMetrics:
         """Failed or crashed attempts to roll out a group since the last batch."""
         self._usages: list[Usage] = []
         self._dropped: EpisodeSums = {}
+        self.of_sets: Counter[str] = Counter()
+        """Metrics that count the dropped groups of a mixture's sets since the last batch."""
         self._entered_s = self._counted_s = mono_s()
         self._blocked_s = 0.0
         self._published: dict[int, tuple[float, float]] = {}  # version -> (push_s, when)
@@ -68,7 +71,9 @@ class PipelineMetrics:
             **self._stage,
             **self._weights,
             **self._take_usage(),
+            **self.of_sets,
         }
+        self.of_sets.clear()
         self.failures, self.cleared_refusals, self._blocked_s = 0, 0, 0.0
         return values
 

@@ -7,7 +7,6 @@ random or keeps state. probe_texts.py writes the responses.
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import functools
 import math
@@ -15,6 +14,7 @@ import random
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 
+from torchtitan_rl_ft.base.liveness.clock import Deadline
 from torchtitan_rl_ft.config.derived.plugin_spec import BUILT_IN_REWARDS, CODE, PluginSpec
 from torchtitan_rl_ft.config.derived.set_rewards import REWARD_KEY
 from torchtitan_rl_ft.rollout import probe_texts
@@ -26,7 +26,8 @@ from torchtitan_rl_ft.task.rewards.questions import NoJudge, answering
 from torchtitan_rl_ft.task.rewards.weighted import Judged, Term, WeightedRewards
 
 LIMIT_S = 60.0
-"""The whole check makes a few hundred calls at most. Only a slow reward reaches this limit."""
+"""The whole check makes a few hundred calls at most. Only a slow reward reaches this limit, and is
+then tried on only the first row of each set."""
 
 REPEATS = 8
 """How often each call of a proof must give the same score again."""
@@ -67,16 +68,17 @@ class RewardProbe:
         self._rewards, self._codec, self._key = rewards, codec, key
         self._encode = functools.cache(codec.encode_prompt)
         self._asked_judge = False
+        self._deadline = Deadline(LIMIT_S)
 
     async def run(self, rows: Mapping[str, Sequence[Prompt]], tagged: Prompt | None) -> None:
-        """Make the check. Raises TimeoutError after LIMIT_S.
+        """Make the check. Each call has the reward's own time limit.
 
         Args:
             rows: Prompts with a reference answer, by the name of their evaluation set. The training
                 prompts have an empty name.
             tagged: A prompt that opens a tag for its response, if there is one.
         """
-        async with answering(self._refuse_question), asyncio.timeout(LIMIT_S):
+        async with answering(self._refuse_question):
             for name, prompts in rows.items():
                 problem = await self._check_rows(prompts, rows.get("", ()) if name else ())
                 if problem:
@@ -187,6 +189,8 @@ class RewardProbe:
                 right, wrong = [await self._call(row, start + text) for text in texts]
                 if right.score(term) > wrong.score(term):
                     return [right, wrong]
+            if self._deadline.expired():
+                break
         return []
 
     async def _repeats(self, calls: list[_Call], term: Term | None = None) -> bool:

@@ -26,6 +26,12 @@ def set_record(name: str, logs: Sequence[RewardLog | None]) -> dict[str, Any]:
     return {"data_set": name, "answer_logs": short}
 
 
+def dropped_metrics(name: str, rewards: Sequence[float]) -> list[str]:
+    """Return the metrics that count a dropped group of the set `name`, which had these rewards."""
+    is_unscored = rewards and not any(map(math.isfinite, rewards))
+    return [f"sets/{name}/dropped", *([f"sets/{name}/dropped_unscored"] if is_unscored else [])]
+
+
 def set_metrics(groups: Sequence[AcceptedGroup], judges: Collection[str]) -> dict[str, float]:
     """Return the metrics `sets/NAME/...` of the sets that have a group in the batch. `judges` are
     the functions of `rl.judge_by`."""

@@ -259,7 +259,8 @@ class RLSection:
 
     check_reward: Annotated[bool, MUTABLE] = True
     """Refuse a reward that the reference check shows to be wrong, and fail a run that never had a
-    gradient (docs/reference/rewards.md#the-reference-check)."""
+    gradient, or that has a set, an accuracy or a tool which never worked
+    (docs/reference/rewards.md#the-reference-check)."""
 
     reward_timeout_s: Annotated[PositiveFloat, MUTABLE] = 30.0
     """Seconds that a reward may take for each response of a call. A call that takes longer is
@@ -364,7 +365,7 @@ class RLSection:
     max_dropped_batches: PositiveInt = 10
     """Stop the job when this many batches' worth of prompt groups are dropped in a row. If
     dynamic_sampling dropped them, the job ends normally after its last full batch. Also stop it if
-    the run's first batches, this many, have no reward at all."""
+    the first batches of the run or of one of its sets, this many, have no reward at all."""
 
     max_flat_batches: Annotated[NonNegativeInt, Unused(_TEACHER)] = 0
     """Stop the job after this many batches in a row in which every prompt group has equal rewards,
