@@ -48,6 +48,22 @@ def files(tmp_path, monkeypatch):
     write_adapter()
 
 
+@pytest.mark.parametrize(
+    ("base", "model", "is_refused"),
+    [
+        ("Qwen/Qwen3-8B-Base", "Qwen/Qwen3-8B", True),
+        ("qwen/qwen3-8b", "Qwen/Qwen3-8B", False),
+        ("/models/other", "Qwen/Qwen3-8B", False),
+        (None, "Qwen/Qwen3-8B", False),
+        ("Qwen/Qwen3-8B", "base", False),
+    ],
+)
+def test_an_adapter_of_another_hub_model_is_refused(base, model, is_refused):
+    write_adapter(base_model_name_or_path=base)
+    problems = said(FROM, f"--model.hf_assets_path={model}")
+    assert [f"trained on {base}, and the job's" in each for each in problems] == [True] * is_refused
+
+
 def test_keys_may_repeat_what_the_adapter_says():
     assert said(FROM) == said(FROM, RANK, "--lora.alpha=3", "--lora.targets=q_proj") == []
 

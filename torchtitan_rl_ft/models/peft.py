@@ -13,6 +13,7 @@ from torchtitan_rl_ft.models.families.wrapped import WRAPPED
 from torchtitan_rl_ft.models.files import ADAPTER_FILE
 from torchtitan_rl_ft.models.headers import raw_header, read_header
 from torchtitan_rl_ft.models.hf_config import ModelConfigError, read_json
+from torchtitan_rl_ft.models.hub import is_hub_name
 from torchtitan_rl_ft.models.lora import Lora, Shapes, select_modules, short_names
 
 ADAPTER_WEIGHTS = "adapter_model.safetensors"
@@ -106,6 +107,19 @@ def read_config(folder: Path) -> dict[str, Any]:
             kind = "number" if float in kinds else "integer"
             raise ModelConfigError(f"{ADAPTER_FILE}: {option} = {value!r} is not a positive {kind}")
     return config
+
+
+def require_base(config: dict[str, Any], model: str) -> None:
+    """Raise ModelConfigError if the adapter names another Hub model than `model`. A local path says
+    nothing about the weights."""
+    base = config.get("base_model_name_or_path")
+    are_names = isinstance(base, str) and is_hub_name(base) and is_hub_name(model)
+    if are_names and str(base).lower() != model.lower():
+        raise ModelConfigError(
+            f"the adapter was trained on {base}, and the job's model is {model}: name that base in "
+            "model.hf_assets_path. If both have the same weights, change base_model_name_or_path "
+            f"in {ADAPTER_FILE}"
+        )
 
 
 def read_adapter(folder: Path, shapes: Shapes) -> Lora:

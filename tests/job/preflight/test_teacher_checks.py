@@ -4,10 +4,12 @@ import json
 from pathlib import Path
 
 import pytest
+from chat_models import byte_tokenizer, save_tokenizer
 from tokenizers import normalizers
 
 from torchtitan_rl_ft import cli
 from torchtitan_rl_ft.models.tiny import make_tiny_model, tiny_tokenizer
+from torchtitan_rl_ft.task.data.codec import reply_ends
 
 JOB = """
 job.use_gpus = false
@@ -60,6 +62,29 @@ def test_another_split_is_refused(check):
     (tokenizer := tiny_tokenizer()).normalizer = normalizers.Prepend(" ")
     tokenizer.save("teacher/tokenizer.json")
     assert "another tokenizer than the policy: it splits" in check()
+
+
+def end_with(folder, token, index):
+    for name in "config.json", "generation_config.json", "tokenizer_config.json":
+        if (file := Path(folder, name)).exists():
+            field = {"eos_token": token} if "tokenizer" in name else {"eos_token_id": index}
+            file.write_text(json.dumps(json.loads(file.read_text()) | field))
+
+
+def test_the_teacher_must_end_a_reply_as_the_policy_does(check):
+    end_with("teacher", "0", 3)
+    assert "ends a reply with '0' (id 3), and the policy with" in check()
+    check("--rollout.stop_token_ids=[3]", code=0)
+
+
+def test_a_chat_model_ends_its_replies_with_the_end_of_its_turn(tmp_path):
+    tokenizer = byte_tokenizer()
+    turn, text = map(tokenizer.token_to_id, ("<|close|>", "<|endoftext|>"))
+    assert reply_ends(save_tokenizer(tmp_path), tokenizer, in_chat=True) == {turn, text}
+    (tuned := tmp_path / "tuned").mkdir()
+    (tuned / "generation_config.json").write_text(json.dumps({"eos_token_id": [turn, text]}))
+    assert reply_ends(save_tokenizer(tuned), tokenizer, in_chat=True) == {turn}
+    assert reply_ends(tuned, tokenizer, in_chat=False) == {turn, text}
 
 
 def test_the_longest_sample_must_fit(check):

@@ -71,9 +71,7 @@ class Codec:
         tokenizer = load_tokenizer(folder)
         added = tokenizer.get_added_tokens_decoder()
         named = {name: tokenizer.token_to_id(text) for name, text in named_tokens(folder).items()}
-        own = {named.get("eos_token"), *configured_token_ids(folder, "eos_token_id")}
-        own.update(_result_starts(folder, tokenizer))
-        ends = sorted(i for i in own if i is not None)
+        ends = sorted({*configured_ends(folder, tokenizer), *_result_starts(folder, tokenizer)})
         turn_end = _turn_end(folder, tokenizer, ends)
         never_written = {*map(named.get, STANDARD_TOKENS)}
         never_written.update(configured_token_ids(folder, "pad_token_id", "bos_token_id"))
@@ -199,6 +197,20 @@ class Codec:
         if not self.unknown_tokens(text):
             text = self.response_text(ids)
         return Response(stops.cut(text, keep=True), ids, "stop", open_thought=stops.thinking.opened)
+
+
+def configured_ends(folder: Path, tokenizer: Tokenizer) -> set[int]:
+    """Return the end tokens that the model's files name. Raises ModelConfigError."""
+    named = tokenizer.token_to_id(named_tokens(folder).get("eos_token", ""))
+    return configured_token_ids(folder, "eos_token_id") | (set() if named is None else {named})
+
+
+def reply_ends(folder: Path, tokenizer: Tokenizer, *, in_chat: bool) -> set[int]:
+    """Return the tokens with which the model may end a reply. A model that names the end of its
+    template's turn as an end token has been trained to write that one. Raises ModelConfigError."""
+    ends = configured_ends(folder, tokenizer)
+    turn_end = set(_turn_end(folder, tokenizer, sorted(ends)))
+    return turn_end if in_chat and turn_end & ends else ends | turn_end
 
 
 def _turn_end(folder: Path, tokenizer: Tokenizer, ends: Sequence[int]) -> list[int]:

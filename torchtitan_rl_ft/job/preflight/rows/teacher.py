@@ -5,6 +5,7 @@ from __future__ import annotations
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from torchtitan_rl_ft.base.exit_codes import like
 from torchtitan_rl_ft.config.derived.converted_model import converted_preview
@@ -24,6 +25,9 @@ from torchtitan_rl_ft.job.preflight.start import Start
 from torchtitan_rl_ft.models.hf_config import ModelConfigError
 from torchtitan_rl_ft.models.platform import sglang_cpu
 
+if TYPE_CHECKING:
+    from tokenizers import Tokenizer
+
 PROBES = ("It's a tokenizer's job.", "1234567+89", "def f(x):\n    return x\n\n", "Größe 你好")
 """Texts that tokenizers with one vocabulary may still split differently."""
 
@@ -35,11 +39,8 @@ def fits_policy(start: Start) -> Iterator[Finding]:
     folder = frozen_preview(job.run_folder, group)
     try:
         problems = list(_too_short(job, group, folder))
-        if start.has_model and (difference := _tokenizer_difference(start, folder)):
-            problems.append(
-                f"{folder} has another tokenizer than the policy: {difference}. Choose a teacher "
-                "from the policy's model family"
-            )
+        if start.has_model and (problem := _other_tokens(start, folder)):
+            problems.append(problem)
     except ModelConfigError as e:
         problems = [like(e, str(e))]
     for problem in problems:
@@ -69,19 +70,41 @@ def _too_short(job: Resolved, group: EngineGroup, folder: Path) -> Iterator[str]
         )
 
 
-def _tokenizer_difference(start: Start, folder: Path) -> str | None:
+def _other_tokens(start: Start, folder: Path) -> str | None:
     """The teacher reads token ids, so its chat template and its further tokens do not matter."""
     from torchtitan_rl_ft.models.tokenizer import load_tokenizer  # slow to import
+    from torchtitan_rl_ft.task.data.codec import configured_ends, reply_ends
 
     job = start.job
     with tempfile.TemporaryDirectory() as scratch, model_errors(job):
-        if start.is_real:
-            policy = load_tokenizer(model_folder(job))
-        else:
-            policy = load_tokenizer(converted_preview(job, Path(scratch), required=True))
+        own = model_folder(job)
+        if not start.is_real:
+            own = converted_preview(job, Path(scratch), required=True)
+        policy = load_tokenizer(own)
+        ours = reply_ends(own, policy, in_chat=job.sections.data.apply_chat_template)
     if not (folder / "tokenizer.json").is_file():
         raise ModelConfigError(f"{folder} has no tokenizer.json: save its tokenizer there")
     teacher = load_tokenizer(folder)
+    if difference := _tokenizer_difference(policy, teacher):
+        return (
+            f"{folder} has another tokenizer than the policy: {difference}. Choose a teacher "
+            "from the policy's model family"
+        )
+    theirs = configured_ends(folder, teacher)
+    if ours and theirs and theirs.isdisjoint({*ours, *job.sections.rollout.stop_token_ids}):
+        return (
+            f"{folder} ends a reply with {_tokens(teacher, theirs)}, and the policy with "
+            f"{_tokens(policy, ours)}, so the policy would learn not to stop. Choose another "
+            "teacher, or add the teacher's end token to rollout.stop_token_ids"
+        )
+    return None
+
+
+def _tokens(tokenizer: Tokenizer, ids: set[int]) -> str:
+    return " or ".join(f"{tokenizer.id_to_token(i)!r} (id {i})" for i in sorted(ids))
+
+
+def _tokenizer_difference(policy: Tokenizer, teacher: Tokenizer) -> str | None:
     if wrong := policy.get_vocab().items() - teacher.get_vocab().items():
         index, token = min((index, token) for token, index in wrong)
         other = teacher.id_to_token(index)

@@ -13,7 +13,7 @@ from torchtitan_rl_ft.config.derived.model_folder import preview_folder, source_
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.job.preflight.rules.job import CheckedJob
 from torchtitan_rl_ft.models.hf_config import ModelConfigError
-from torchtitan_rl_ft.models.peft import read_config
+from torchtitan_rl_ft.models.peft import read_config, require_base
 
 _REFUSED = {
     "checkpoint.initial_load_path": "name the base in model.hf_assets_path, and an adapter in "
@@ -44,7 +44,7 @@ def _misfits(job: CheckedJob) -> Iterator[str]:
     resolved = job.resolved
     try:
         if path := resolved.get(PATH_KEY):
-            read_config(Path(path))
+            require_base(read_config(Path(path)), resolved.sections.model.hf_assets_path)
     except (ModelConfigError, OSError) as e:
         yield f"{resolved.where(PATH_KEY)}: {e}"
         return
