@@ -18,7 +18,7 @@ from torchtitan_rl_ft.base.run_folder import RunFolder
 from torchtitan_rl_ft.base.run_format import FORMAT
 from torchtitan_rl_ft.config import stored
 from torchtitan_rl_ft.config.derived import decay, mirror
-from torchtitan_rl_ft.config.derived.homes import Home, former_homes, on_its_own
+from torchtitan_rl_ft.config.derived.homes import Home, former_homes, is_new_copy, on_its_own
 from torchtitan_rl_ft.config.derived.start_state import StartOptions, holds_run
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.loading import limit_order
@@ -383,18 +383,22 @@ class _Draft:
             self.put(override.path, override.value, override.origin)
 
     def keep_values_of_run(self) -> None:
-        """The values that a run keeps replace the defaults and the recipes, but not the user's."""
+        """The values that a run keeps replace the defaults and the recipes, but not the user's.
+        It always keeps its mirror, which a copy of its folder must leave to the original."""
         try:
             run = Resolved.read(self.get("job.dump_folder"), only_to_look=True)
         except ConfigError:  # no run is there
             return
         kept = [path for path, origin in run.origins.items() if origin.source is Source.KEPT]
+        kept = [path for path in kept if path != mirror.KEY]
+        if run.get(mirror.KEY) and not is_new_copy(run.run_folder):
+            kept.append(mirror.KEY)
         # A debug mode replaces the run's configuration too.
         if kept and (holds_run(run) or StartOptions.of(run).debugging):
             is_recipe = names_recipe(self.get("job.config_file"))
             for path in kept:
                 if is_left_unset(self.origins[path], is_recipe):
-                    self.put(path, run.get(path), run.origins[path])
+                    self.put(path, run.get(path), Origin(Source.KEPT))
 
     def get(self, path: str) -> Any:
         section, _, key = path.partition(".")
