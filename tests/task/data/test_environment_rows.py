@@ -10,6 +10,7 @@ from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.sections import DataSection, EnvironmentSection
 from torchtitan_rl_ft.rollout.tasks.numbered import NumberedRows
 from torchtitan_rl_ft.task.data.prompt_source import DatasetSource
+from torchtitan_rl_ft.task.data.stages import Border
 from torchtitan_rl_ft.task.plugins.protocols import PluginContext
 
 GAME = EnvironmentSection(factory="game.py:Game")
@@ -106,12 +107,22 @@ def test_a_table_is_found_without_a_prompt_column(opened, name, text):
         ('id,task\n1,"a\nprompt,b,c\n"\n', {"id": "1", "task": "a\nprompt,b,c\n"}),
         ("id,task\n1,a | input | b\n2,c | input | d\n", {"id": "1", "task": "a | input | b"}),
         (",id,size\n0,a,4\n1,b,5\n", {"column_1": "0", "id": "a", "size": "4"}),
-        ("# Exported today\nword\nplum\npear\n", {"word": "plum"}),
+        ("# Exported today\nword\nplum!\npear\n", {"word": "plum!"}),
         ("word\nplum;tree\npear\nfig\n", {"word": "plum;tree"}),
     ],
 )
 def test_a_header_is_found_without_a_prompt_column(opened, text, first):
     assert opened(text, name="rows.csv").row(0).columns == first
+
+
+def test_a_header_in_doubt_is_refused_unless_the_run_has_trained_on_it(tmp_path, context, opened):
+    text = "word\nplum\npear\n"
+    named = opened(text, name="rows.csv", answer_key="word")
+    data, state = DataSection(path=str(tmp_path / "rows.csv")), named.state_dict()
+    assert DatasetSource(data, context, 0, state, GAME).row(0).columns == {"word": "plum"}
+    for stored, border in (None, None), (state, Border(0, None)):
+        with pytest.raises(ConfigError, match="rows.csv, line 1: .*both look like the header"):
+            DatasetSource(data, context, 0, stored, GAME, border=border)
 
 
 def test_only_a_named_answer_is_required(opened):

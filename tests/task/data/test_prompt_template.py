@@ -7,7 +7,11 @@ from data_files import jsonl, pairs, source, turn, write
 
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import resolve
+from torchtitan_rl_ft.config.sections import DataSection, RLSection
 from torchtitan_rl_ft.job.preflight.checks import check_inputs
+from torchtitan_rl_ft.models.tiny import tiny_tokenizer
+from torchtitan_rl_ft.task.data.prompt_source import DatasetSource
+from torchtitan_rl_ft.task.plugins.protocols import PluginContext
 
 ROW = {
     "q": "Q",
@@ -66,6 +70,28 @@ def test_the_prompt(tmp_path, template, prompt):
 def test_a_mistake_is_refused(tmp_path, template, message):
     with pytest.raises(ConfigError, match=message):
         opened(tmp_path, template)
+
+
+@pytest.mark.parametrize(
+    ("column", "keys", "reward", "is_refused"),
+    [
+        ("target", {}, "mine.py:score", False),
+        ("label", {}, "mine.py:score", False),
+        ("target", {"answer_key": "target"}, "mine.py:score", True),
+        ("target", {}, "math", True),
+        ("answer", {}, "mine.py:score", True),
+        ("solution", {}, "mine.py:score", True),
+    ],
+)
+def test_only_a_sure_answer_may_not_be_shown(tmp_path, column, keys, reward, is_refused):
+    path = write(tmp_path / "a.jsonl", jsonl({"nums": [3, 4], column: 12}))
+    data = DataSection(path=str(path), prompt_template=f"{{nums:commas}}>{{{column}}}", **keys)
+    context, rl = PluginContext(0, tiny_tokenizer(), tmp_path), RLSection(reward=reward)
+    if is_refused:
+        with pytest.raises(ConfigError, match=f"shows the model the answer '{column}'"):
+            DatasetSource(data, context, 0, rl=rl)
+    else:
+        assert pairs(DatasetSource(data, context, 0, rl=rl)) == [("3, 4>12", 12)]
 
 
 @pytest.mark.parametrize(

@@ -65,6 +65,8 @@ def open_datasets(
     state: Any,
     inputs: Path | None,
     text_model: bool,
+    *,
+    new_stage: bool = False,
 ) -> list[OpenedSet]:
     """Open the data of each training set. Raises DataError.
 
@@ -76,6 +78,7 @@ def open_datasets(
         state: The stored position of a resumed run, or None.
         inputs: The folder with the job's own copies of the data, or None.
         text_model: Whether the model is known to take no images.
+        new_stage: Whether the data may differ from what a resumed run has trained on.
     """
     read_any = partial(
         _open,
@@ -84,6 +87,7 @@ def open_datasets(
         inputs=inputs,
         text_model=text_model,
         among=len(data.training_sets),
+        has_begun=state is not None and not new_stage,
     )
     opened = []
     for table in data.training_sets:
@@ -141,6 +145,7 @@ def _open(
     text_model: bool,
     among: int,
     with_tests: bool,
+    has_begun: bool,
 ) -> Dataset:
     """Open one data set: the job's own copy in `inputs` if there is one, or else the user's files.
 
@@ -161,6 +166,7 @@ def _open(
         listed=len(paths_of(data.path)) > 1,
         images=images,
         with_tests=with_tests,
+        has_begun=has_begun,
     )
     paths = paths_of(data.path)
     settings = ascii((paths, split, data.subset, options)) + images.folder + CODE * with_tests

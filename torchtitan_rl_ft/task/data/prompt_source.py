@@ -112,7 +112,16 @@ class DatasetSource:
         data, context, whole_rows = self._config, self._context, self._environment.sets_task
         evaluates, text_model = bool(self._eval_prompts), is_text_model(context.model_path)
         try:
-            opened = open_datasets(data, self._rl, evaluates, whole_rows, state, inputs, text_model)
+            opened = open_datasets(
+                data,
+                self._rl,
+                evaluates,
+                whole_rows,
+                state,
+                inputs,
+                text_model,
+                new_stage=self._border is not None,
+            )
             self._renderer = Renderer(data, context)
             for each in opened:
                 with naming_set(each.table.name):

@@ -66,6 +66,9 @@ class ReadOptions:
     with_tests: bool = field(default=False, repr=False)
     """The `code` reward scores the rows."""
 
+    has_begun: bool = field(default=False, repr=False)
+    """A run has trained on this data, and must go on with the header that it has taken."""
+
     guess_text: bool = field(default=False, repr=False)
     guess_columns: bool = field(default=False, repr=False)
     """`data.lenient`."""

@@ -20,12 +20,20 @@ _SURE_ANSWER = re.compile(
 _SOLVED_EXAMPLE = re.compile(r"example|shot|demo|history|previous|student|candidate", re.IGNORECASE)
 
 
-def shown_answers(data: Rows) -> list[str]:
+def shown_answers(data: Rows, is_meant: bool) -> list[str]:
     """The fields of the prompt template that reveal the answer without saying so: its column, a
     part or a copy of it, another answer column that agrees with it, or an object with an answer
-    field."""
+    field.
+
+    `is_meant` says that the user has chosen the answer column, or that a built-in reward compares
+    with it. Otherwise a column such as Countdown's `target` may be a part of the question, so only
+    the fields that are surely answers count.
+    """
+    is_guess = not is_meant and data.layout.answer and not _is_sure_answer(data.layout.answer)
 
     def reveals(column: str) -> bool:
+        if is_guess and not any(map(_is_sure_answer, [column, *_answer_fields(data, column)])):
+            return False
         if any(_is_own_answer(data, *field) for field in _answer_fields(data, column).items()):
             return True
         if _copies_answer([(lookup(e.columns, column), e) for e in data.sample]):

@@ -38,12 +38,13 @@ class TaskChecks:
         found = [(text, True) for text in self._unknown_fields(train, alike)]
         media: list[str] = []
         for data in datasets:
-            own = (t.name for t in self.config.eval_sets if t.prompt_template and t.name in sets)
-            name = next((name for name in own if sets[name] is data), "")
+            tables = [t for t in self.config.eval_sets if sets.get(t.name) is data]
+            name = next((t.name for t in tables if t.prompt_template), "")
+            is_chosen = any(each.answer_key for each in (self.config, *tables))
             key = f"evaluation set {name}: its prompt_template" if name else "data.prompt_template"
             for rows in by_layout(data):
                 media += self._media_problems(rows, data.image_rule)
-                found += [(text, True) for text in self._text_problems(rows, key)]
+                found += [(text, True) for text in self._text_problems(rows, key, is_chosen)]
                 found += [] if self.whole_rows else label_problems(rows, self.compared)
         found += [(text, True) for text in media]
         refused = dict.fromkeys(text for text, is_certain in found if is_certain)
@@ -57,9 +58,9 @@ class TaskChecks:
             models = is_text_model(self.model), bool(pixel_settings(self.model))
             yield from unseen_media(rows, self.config.ignore_columns, self.whole_rows, *models)
 
-    def _text_problems(self, rows: Rows, template_key: str) -> Iterator[str]:
+    def _text_problems(self, rows: Rows, template_key: str, is_chosen: bool) -> Iterator[str]:
         yield from unseen_text(rows, self.config, self.whole_rows)
-        for column in shown_answers(rows):
+        for column in shown_answers(rows, is_chosen or self.compared):
             yield (
                 f"{template_key} shows the model the answer '{column}'; name only columns or "
                 f"fields without it, or write {{{{{column}}}}} for literal braces, or "

@@ -69,6 +69,18 @@ class _Reading(NamedTuple):
         return bool(_neatness(after) and rest) and (is_alone or gap > min(gaps))
 
     @property
+    def next_could_be_header(self) -> bool:
+        """Whether the next line has a name for each column, and none of them is also a value of
+        that column further down."""
+        after, *rest = self.below
+        others = (row.cells for row in rest if row.cells != after.cells)
+        pairs = (pair for cells in others for pair in zip(after.cells, cells, strict=False))
+        is_whole = len(after.cells) >= self.header.extent
+        return (
+            bool(_neatness(after)) and is_whole and not any(a.strip() and a == b for a, b in pairs)
+        )
+
+    @property
     def heads_numbers(self) -> bool:
         """Whether one of its names has only numbers below it."""
         columns = zip(self.header.cells, *(row.cells for row in self.below), strict=False)
@@ -183,11 +195,12 @@ def _rival(reading: _Reading, possible: list[_Reading], options: ReadOptions) ->
     looks_alike = reading.next_stands_out
     if is_known:
         looks_alike = header.width == 1 and _is_known(after, options)
+    elif not options.has_begun:
+        looks_alike |= reading.next_could_be_header
     if after.cells != header.cells and (looks_better or looks_alike):
         return (
             f"this line and the next one, {excerpt(after.delimiter.join(after.cells))}, both look "
-            "like the header; delete a title above the header, write the header's names without "
-            "spaces and directly above the rows"
+            "like the header; delete any title above the header"
         )
     return ""
 
