@@ -1,4 +1,4 @@
-"""The checks of learning hold for each set of a mixture, and for the accuracy."""
+"""The checks of learning hold for each set of a mixture, and for each reward function."""
 
 import asyncio
 import json
@@ -95,7 +95,8 @@ async def test_other_runs_complete(tmp_path, of_b, keys):
 
 
 def verdict(folder, config, rows, steps):
-    lines = (json.dumps({"step": n, "groups": 4} | row) + "\n" for n, row in enumerate(rows, 1))
+    called = {f"rewards/{name}/failed": 0 for name in ("math", "form", "f", "of_a", "of_b")}
+    lines = (json.dumps({"step": n} | called | row) + "\n" for n, row in enumerate(rows, 1))
     (path := folder / "metrics.jsonl").write_text("".join(lines))
     try:
         require_parts(config, path, steps)
@@ -110,10 +111,13 @@ WRONG = {"rewards/math/mean": 0.0, "rewards/form/mean": 0.3}
 @pytest.mark.parametrize(
     ("keys", "rows", "cause"),
     [
-        ({}, [WRONG] * 10, "rewards/math/mean was always 0"),
-        ({}, [{"rewards/form/mean": 0.3}] * 10, "rewards/math/mean never had a value"),
-        ({"reward": "a.py:f"}, [{"rewards/f/acc": 0.0}] * 10, "rewards/f/acc was always 0"),
-        ({"reward": "a.py:f", "judge_by": "f"}, [{"rewards/f/mean": -1}] * 10, "was always -1"),
+        ({}, [WRONG] * 10, "math never found a right answer"),
+        ({}, [{"rewards/form/mean": 0.3}] * 10, "math never gave a score"),
+        ({}, [{"rewards/math/mean": 0.3}] * 10, "form never gave a score"),
+        ({"reward": ["math", "a.py:new"]}, [{"rewards/math/mean": 0.3}] * 10, ""),
+        ({}, [{"rewards/math/mean": 0.3, "rewards/form/mean": 0.0}] * 10, ""),
+        ({"reward": "a.py:f"}, [{"rewards/f/acc": 0, "rewards/f/mean": 1}] * 10, "right answer"),
+        ({"reward": "a.py:f", "judge_by": "f"}, [{"rewards/f/mean": -1}] * 10, "right answer"),
         ({}, [WRONG] * 9 + [WRONG | {"rewards/math/mean": 0.1}], ""),
         ({}, [WRONG | {"rewards/math/mean": 1.0}] * 10, ""),
         ({}, [WRONG] * 9, ""),  # the last step's row is lost
@@ -122,7 +126,7 @@ WRONG = {"rewards/math/mean": 0.0, "rewards/form/mean": 0.3}
         ({"check_reward": False}, [WRONG] * 10, ""),
     ],
 )
-def test_a_format_reward_does_not_hide_that_no_answer_was_right(tmp_path, keys, rows, cause):
+def test_one_function_does_not_hide_that_another_has_never_worked(tmp_path, keys, rows, cause):
     config = Sections(rl=RLSection(**{"reward": ["math", "a.py:form"]} | keys))
     said = verdict(tmp_path, config, rows, 10)
     assert cause in said if cause else not said
@@ -131,13 +135,14 @@ def test_a_format_reward_does_not_hide_that_no_answer_was_right(tmp_path, keys, 
 @pytest.mark.parametrize(
     ("keys", "figures", "cause"),
     [
-        ({}, {"accuracy": 0.0}, "sets/b/accuracy was always 0"),
+        ({}, {"accuracy": 0.0}, "of_b of data set b never found a right answer"),
         ({"mask_truncated": True}, {"truncated/fraction": 1.0}, "rl.mask_truncated left out"),
     ],
 )
 def test_a_set_whose_rewards_vary_may_still_teach_nothing(tmp_path, keys, figures, cause):
     healthy = {"prompts": 2, "reward/mean": 0.5, "zero_signal/fraction": 0.0, "accuracy": 0.5}
     row = {f"sets/{name}/{key}": value for name in "ab" for key, value in healthy.items()}
+    row |= {f"sets/{name}/rewards/of_{name}/mean": 0.5 for name in "ab"}
     assert not verdict(tmp_path, config := mixture(tmp_path, **keys), [row] * 10, 10)
     row |= {f"sets/b/{key}": value for key, value in figures.items()}
     assert cause in verdict(tmp_path, config, [row] * 10, 10)

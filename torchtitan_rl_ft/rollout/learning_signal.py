@@ -1,5 +1,5 @@
 """Fails a run that has had nothing to learn from, as a whole or in one of its parts: a set of its
-mixture, or the function that tells right answers from wrong ones.
+mixture, or one of its reward functions.
 
 All checks read what the run has stored, so a restart or a resume does not change their verdicts.
 """
@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
+from itertools import compress, islice
 from pathlib import Path
 from typing import Any
 
@@ -99,8 +100,8 @@ def require_parts(config: Sections, metrics: Path, steps: int) -> None:
     """Raise NothingToLearn if `metrics` shows that a part has taught nothing in `steps`."""
     if not config.rl.check_reward:
         return
-    parts: list[_Set | _Accuracy] = [_Set(config, name) for name in _trained_sets(config)]
-    parts += _accuracies(config)
+    parts: list[_Set | _Function] = [_Set(config, name) for name in _trained_sets(config)]
+    parts += _functions(config)
     unknown = set(range(1, steps + 1))
     for row in read_metrics(metrics):
         # A step that was trained again has several rows, and counts once.
@@ -152,50 +153,53 @@ class _Set:
 
 
 @dataclass
-class _Accuracy:
-    """Follows one metric that tells right answers from wrong ones. Other terms of the reward, such
-    as one for the format, give a gradient even if no answer is ever right."""
+class _Function:
+    """Follows one reward function, of the run or of a set. The others give a gradient even if it
+    never returns a score, or if it never finds a right answer."""
 
-    key: str
-    of_part: str
-    """A metric that the row of each step with this part has."""
+    name: str
+    data_set: str
+    accuracy_keys: list[str]
+    """The metrics that have its accuracy, if it gives one."""
 
     enough_steps: int
-    is_required: bool
-    """Whether the function must give this value. Otherwise it may log none."""
-
     steps: int = 0
-    values: set[float] = field(default_factory=set)
+    has_scored: bool = False
+    accuracies: set[float] = field(default_factory=set)
 
     def has_taught(self, row: Row, is_new: bool) -> bool:
-        self.steps += is_new and self.of_part in row
-        if (value := row.get(self.key)) is not None:
-            self.values.add(value)
-        return len(self.values) > 1 or any(value > 0 for value in self.values)
+        own = f"sets/{self.data_set}/" if self.data_set else ""
+        if f"rewards/{self.name}/failed" not in row or (own and f"{own}prompts" not in row):
+            return False  # it was not called for this step
+        self.steps += is_new
+        self.has_scored |= row.get(f"{own}rewards/{self.name}/mean") is not None
+        found = (row[own + key] for key in self.accuracy_keys if row.get(own + key) is not None)
+        self.accuracies.update(islice(found, 1))
+        return len(self.accuracies) > 1 or any(value > 0 for value in self.accuracies)
 
     def problem(self) -> str:
-        if self.steps < self.enough_steps or not (self.values or self.is_required):
+        what = f"the reward {self.name}" + f" of data set {self.data_set}" * bool(self.data_set)
+        if self.steps < self.enough_steps:
             return ""
-        found = f"was always {min(self.values):g}" if self.values else "never had a value"
-        return f"no answer counted as right, because {self.key} {found}. {_INSPECT}"
+        if not self.has_scored:
+            return f"{what} never gave a score: check that it has a `return`"
+        if self.accuracies:
+            return f"{what} never found a right answer. {_INSPECT}"
+        return ""
 
 
-def _accuracies(config: Sections) -> Iterator[_Accuracy]:
+def _functions(config: Sections) -> Iterator[_Function]:
     """Those that have a weight in the reward."""
     rl, rewards = config.rl, set_rewards(config)
-    for name in () if rl.teacher else _trained_sets(config) or [""]:
-        specs, weights = rewards[name]
-        functions = [f for f, weight in zip(term_names(specs), weights, strict=True) if weight]
-        own, of_part = (f"sets/{name}/", f"sets/{name}/prompts") if name else ("", "groups")
-        for function in functions:
-            if function in (*rl.judges, *JUDGES):
-                key = f"{own}rewards/{function}/mean"
-                yield _Accuracy(key, of_part, rl.max_dropped_batches, is_required=True)
-        logged = [f"rewards/{function}/{key}" for function in functions for key in LOGGED_AS]
-        if name:
-            logged = [f"{own}accuracy"] if all(weights) else []
-        for key in logged:
-            yield _Accuracy(key, of_part, rl.max_dropped_batches, is_required=False)
+    for data_set in () if rl.teacher else _trained_sets(config) or [""]:
+        specs, weights = rewards[data_set]
+        for name in compress(term_names(specs), weights):
+            keys = [f"rewards/{name}/{key}" for key in LOGGED_AS]
+            if data_set:  # a set has one accuracy, whichever function has logged it
+                keys = ["accuracy"] if len(specs) == 1 else []
+            if name in (*rl.judges, *JUDGES):
+                keys.append(f"rewards/{name}/mean")
+            yield _Function(name, data_set, keys, rl.max_dropped_batches)
 
 
 def _trained_sets(config: Sections) -> list[str]:

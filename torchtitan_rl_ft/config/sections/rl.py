@@ -259,7 +259,7 @@ class RLSection:
 
     check_reward: Annotated[bool, MUTABLE] = True
     """Refuse a reward that the reference check shows to be wrong, and fail a run that never had a
-    gradient, or that has a set, an accuracy or a tool which never worked
+    gradient, or that has a set, a reward function or a tool which never worked
     (docs/reference/rewards.md#the-reference-check)."""
 
     reward_timeout_s: Annotated[PositiveFloat, MUTABLE] = 30.0

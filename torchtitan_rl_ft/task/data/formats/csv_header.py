@@ -76,9 +76,8 @@ class _Reading(NamedTuple):
         others = (row.cells for row in rest if row.cells != after.cells)
         pairs = (pair for cells in others for pair in zip(after.cells, cells, strict=False))
         is_whole = len(after.cells) >= self.header.extent
-        return (
-            bool(_neatness(after)) and is_whole and not any(a.strip() and a == b for a, b in pairs)
-        )
+        repeats = any(name.strip() == value.strip() != "" for name, value in pairs)
+        return bool(_neatness(after)) and is_whole and not repeats
 
     @property
     def heads_numbers(self) -> bool:
@@ -109,9 +108,11 @@ def find_header(file: DataFile, head: str, options: ReadOptions) -> Header | Non
         )
     best = max(possible, key=lambda r: _evidence(r, options))
     if problem := _row_above(best, options) or _rival(best, possible, options):
+        # The model would see the prompt's column, which may be an environment's secret.
+        keys = "data.answer_key" if options.whole_rows else "data.prompt_key or data.answer_key"
         raise DataError(
             f"{file.name}, line {best.header.line}: {problem}, or name a column of the header in "
-            "data.prompt_key or data.answer_key"
+            f"{keys}"
         )
     return best.header
 
