@@ -145,4 +145,6 @@ def test_a_set_whose_rewards_vary_may_still_teach_nothing(tmp_path, keys, figure
     row |= {f"sets/{name}/rewards/of_{name}/mean": 0.5 for name in "ab"}
     assert not verdict(tmp_path, config := mixture(tmp_path, **keys), [row] * 10, 10)
     row |= {f"sets/b/{key}": value for key, value in figures.items()}
-    assert cause in verdict(tmp_path, config, [row] * 10, 10)
+    if "accuracy" in figures:  # a sparse reward has that of 0 in the steps in which it is all 0
+        assert not verdict(tmp_path, config, [row] * 10, 10)
+    assert cause in verdict(tmp_path, config, [row | {"rewards/of_b/acc": 0.0}] * 10, 10)

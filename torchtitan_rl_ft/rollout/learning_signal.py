@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
-from itertools import compress, islice
+from itertools import compress
 from pathlib import Path
 from typing import Any
 
@@ -159,8 +159,8 @@ class _Function:
 
     name: str
     data_set: str
-    accuracy_keys: list[str]
-    """The metrics that have its accuracy, if it gives one."""
+    is_judge: bool
+    """Whether its score is the accuracy. Another function may log one beside its score."""
 
     enough_steps: int
     steps: int = 0
@@ -172,9 +172,13 @@ class _Function:
         if f"rewards/{self.name}/failed" not in row or (own and f"{own}prompts" not in row):
             return False  # it was not called for this step
         self.steps += is_new
-        self.has_scored |= row.get(f"{own}rewards/{self.name}/mean") is not None
-        found = (row[own + key] for key in self.accuracy_keys if row.get(own + key) is not None)
-        self.accuracies.update(islice(found, 1))
+        score = row.get(f"{own}rewards/{self.name}/mean")
+        self.has_scored |= score is not None
+        accuracy = score if self.is_judge else None
+        for key in (f"rewards/{self.name}/{each}" for each in reversed(LOGGED_AS)):
+            if key in row:
+                accuracy = row.get(f"{own}accuracy" if own else key)
+        self.accuracies |= set() if accuracy is None else {accuracy}
         return len(self.accuracies) > 1 or any(value > 0 for value in self.accuracies)
 
     def problem(self) -> str:
@@ -194,12 +198,8 @@ def _functions(config: Sections) -> Iterator[_Function]:
     for data_set in () if rl.teacher else _trained_sets(config) or [""]:
         specs, weights = rewards[data_set]
         for name in compress(term_names(specs), weights):
-            keys = [f"rewards/{name}/{key}" for key in LOGGED_AS]
-            if data_set:  # a set has one accuracy, whichever function has logged it
-                keys = ["accuracy"] if len(specs) == 1 else []
-            if name in (*rl.judges, *JUDGES):
-                keys.append(f"rewards/{name}/mean")
-            yield _Function(name, data_set, keys, rl.max_dropped_batches)
+            is_judge = name in (*rl.judges, *JUDGES)
+            yield _Function(name, data_set, is_judge, rl.max_dropped_batches)
 
 
 def _trained_sets(config: Sections) -> list[str]:
