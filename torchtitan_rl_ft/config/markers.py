@@ -71,6 +71,16 @@ class Flag(Marker):
         return self.text
 
 
+# Whether the key shapes learning --------------------------------------------------------------
+
+OPERATIONAL = Flag("It does not shape what the run learns.")
+SHAPES_LEARNING = Flag("It shapes what the run learns.")
+SHAPES_SAMPLES = Flag("It shapes learning. After a change, a resume generates its samples again.")
+SHAPES_REWARD = Flag("It shapes the reward. A resume needs recovery.allow_changes to change it.")
+
+EFFECTS = OPERATIONAL, SHAPES_LEARNING, SHAPES_SAMPLES, SHAPES_REWARD
+"""Each key declares one of these. Another package's key that declares none shapes learning."""
+
 # A change between two jobs --------------------------------------------------------------------
 
 MUTABLE = Flag("A job that takes over a kept session may change it.")
@@ -83,7 +93,6 @@ SELECTS_PROMPTS = Flag("A resume refuses other training prompts, except as a new
 SELECTS_OPTIMIZER = Flag("A resume refuses an optimizer whose state the checkpoint lacks.")
 SELECTS_OUTER_OPTIMIZER = Flag("A resume refuses outer momentum that the checkpoint lacks.")
 INITIAL_LOAD = Flag("It applies only to a new run, so a resume refuses another source.")
-SHAPES_SAMPLES = Flag("After a change, a resume generates the stored samples again.")
 SHAPES_SCORES = Flag("A change starts a new series of evaluations.")
 SETS_PACE = Flag("A change discards the learned phase timeouts.")
 PER_START = Flag("It belongs to one start, so a resume does not report a change.")

@@ -18,6 +18,7 @@ import msgspec
 
 from torchtitan_rl_ft.config.errors import ConfigError, near_miss
 from torchtitan_rl_ft.config.markers import (
+    OPERATIONAL,
     Automatic,
     Computed,
     Flag,
@@ -60,6 +61,10 @@ class Key:
     @property
     def path(self) -> str:
         return f"{self.section}.{self.name}"
+
+    @property
+    def shapes_learning(self) -> bool:
+        return OPERATIONAL not in self.markers
 
     @property
     def is_listed(self) -> bool:

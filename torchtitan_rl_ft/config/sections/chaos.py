@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Annotated, Literal
 
-from torchtitan_rl_ft.config.markers import MUTABLE, Needs, Tunes, every_key, when
+from torchtitan_rl_ft.config.markers import MUTABLE, OPERATIONAL, Needs, Tunes, every_key, when
 from torchtitan_rl_ft.config.ranges import (
     NonNegativeFloat,
 )
@@ -13,7 +13,7 @@ from torchtitan_rl_ft.config.ranges import (
 _OFF = when("chaos.enable", False)
 
 
-@every_key(MUTABLE)
+@every_key(OPERATIONAL, MUTABLE)
 @dataclass(kw_only=True, slots=True)
 class ChaosSection:
     enable: bool = False

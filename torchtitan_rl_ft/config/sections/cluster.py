@@ -5,10 +5,11 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Annotated, Literal
 
-from torchtitan_rl_ft.config.markers import COMMAND, MUTABLE, Unused, when
+from torchtitan_rl_ft.config.markers import COMMAND, MUTABLE, OPERATIONAL, Unused, every_key, when
 from torchtitan_rl_ft.config.ranges import NonNegativeFloat, NonNegativeInt, PositiveFloat
 
 
+@every_key(OPERATIONAL)
 @dataclass(kw_only=True, slots=True)
 class ClusterSection:
     launcher: Literal["local", "ray"] = "local"

@@ -9,8 +9,11 @@ from torchtitan_rl_ft.base.limits import MAX_ROW_BYTES
 from torchtitan_rl_ft.config.markers import (
     DATA_PATH,
     FOR_EVALUATION,
+    OPERATIONAL,
     PLUGIN,
     SELECTS_PROMPTS,
+    SHAPES_LEARNING,
+    SHAPES_REWARD,
     SHAPES_SAMPLES,
     SHAPES_SCORES,
     Unlisted,
@@ -100,10 +103,10 @@ class TrainSet:
     """The set's share of the prompts, relative to the other weights. 0: only evaluate the set.
     None: its number of training rows."""
 
-    reward: Annotated[str | list[str], PLUGIN] = ""
+    reward: Annotated[str | list[str], PLUGIN, SHAPES_REWARD] = ""
     """Replaces rl.reward and rl.reward_weights for this set."""
 
-    reward_weights: list[float] = field(default_factory=list)
+    reward_weights: Annotated[list[float], SHAPES_REWARD] = field(default_factory=list)
     """Replaces rl.reward_weights for this set."""
 
     split: str = ""
@@ -160,7 +163,7 @@ SET_KEYS = (
 @every_key(SELECTS_PROMPTS)
 @dataclass(kw_only=True, slots=True)
 class DataSection:
-    path: Annotated[str | list[str], DATA_PATH] = ""
+    path: Annotated[str | list[str], SHAPES_LEARNING, DATA_PATH] = ""
     """Training prompts: a file, a folder, a glob, a Hugging Face data set, or a list of these
     (docs/reference/data.md). Empty: prompts come from data.sets or rl.data_source."""
 
@@ -168,15 +171,16 @@ class DataSection:
     """A mixture of data sets, as [[data.sets]] tables, instead of path. Each can have its own
     weight, columns and reward (docs/reference/mixtures.md)."""
 
-    eval_path: Annotated[str | list[str], DATA_PATH, FOR_EVALUATION] = ""
+    eval_path: Annotated[str | list[str], OPERATIONAL, DATA_PATH, FOR_EVALUATION] = ""
     """Evaluation prompts, in the same forms. Empty: rows are held out of data.path."""
 
-    eval_sets: Annotated[list[EvalSet], FOR_EVALUATION] = field(default_factory=list)
+    eval_sets: Annotated[list[EvalSet], OPERATIONAL, FOR_EVALUATION] = field(default_factory=list)
     """Named evaluation sets, as [[data.eval_sets]] tables, instead of eval_path and eval_split
     (docs/reference/evaluation.md)."""
 
     eval_fraction: Annotated[
         float,
+        OPERATIONAL,
         BELOW_ONE,
         FOR_EVALUATION,
         Unused(unless("data.eval_path", "")),
@@ -185,30 +189,30 @@ class DataSection:
     """Fraction of data.path to hold out for evaluation, up to rl.eval_prompts rows."""
 
     same_question: Annotated[
-        Literal["auto", "last_message", "conversation", "prompt"], FOR_EVALUATION
+        Literal["auto", "last_message", "conversation", "prompt"], OPERATIONAL, FOR_EVALUATION
     ] = "auto"
     """What a row must share with an evaluation prompt to be left out of training: the last user
     message, also the earlier turns, or the whole prompt. auto: the last message, but refuse
     doubtful data (docs/reference/evaluation.md#questions-shared-with-the-evaluation)."""
 
-    pass_rate: list[float] = field(default_factory=list)
+    pass_rate: Annotated[list[float], SHAPES_LEARNING] = field(default_factory=list)
     """[lowest, highest]: train only on the rows whose column pass_rate is in this range, ends
     included. `torchtitan eval --pass-rates` writes it (docs/reference/data.md#pass-rates). Empty:
     train on all rows."""
 
-    shuffle: bool = True
+    shuffle: Annotated[bool, SHAPES_LEARNING] = True
     """Shuffle the rows in each epoch. False: draw them in their stored order, as a curriculum
     needs."""
 
-    prompt_key: str | list[str] = ""
+    prompt_key: Annotated[str | list[str], SHAPES_LEARNING] = ""
     """Column with the prompt, as text or chat messages. Of a list, each file takes the first that
     it has. Empty: detect it. "none": environment.factory or agent writes the whole prompt."""
 
-    prompt_template: str = ""
+    prompt_template: Annotated[str, SHAPES_LEARNING] = ""
     """Builds the prompt from several columns, as in "{passage} {question}"
     (docs/reference/data.md). Replaces data.prompt_key."""
 
-    answer_key: str | list[str] = ""
+    answer_key: Annotated[str | list[str], SHAPES_LEARNING] = ""
     """Column with the reference answer; "a.b" names a nested field. Of a list, each file takes the
     first that it has. The prompt's own column stands for the reply that ends its messages. Empty:
     detect it. "none": the rows have no answer."""
@@ -222,7 +226,9 @@ class DataSection:
     system_prompt: Annotated[str, SHAPES_SAMPLES, SHAPES_SCORES] = ""
     """System message for prompts that have none."""
 
-    chat_template: Annotated[str, DATA_PATH, Unused(when("data.apply_chat_template", False))] = ""
+    chat_template: Annotated[
+        str, SHAPES_LEARNING, DATA_PATH, Unused(when("data.apply_chat_template", False))
+    ] = ""
     """Your own chat template, as a Jinja file or as its text. It replaces the model's, also in
     exports. A resume refuses another template. Empty: the model's."""
 
@@ -235,42 +241,42 @@ class DataSection:
     """Format prompts with the chat template, unless they already are. False: the model continues
     the raw text. Set it to true to format even a message that has a chat's special tokens."""
 
-    split: str = ""
+    split: Annotated[str, SHAPES_LEARNING] = ""
     """Split of a folder or a Hugging Face data set to train on. Empty: train, or the only one."""
 
-    subset: str = ""
+    subset: Annotated[str, SHAPES_LEARNING] = ""
     """Subset of data.path: a Hugging Face data set's config, or a subfolder."""
 
-    eval_split: Annotated[str, FOR_EVALUATION] = ""
+    eval_split: Annotated[str, OPERATIONAL, FOR_EVALUATION] = ""
     """Split to evaluate on, of eval_path or else of path. Empty: eval_path's validation, test or
     only split."""
 
-    eval_subset: str = ""
+    eval_subset: Annotated[str, OPERATIONAL] = ""
     """Subset of the evaluation data. Empty: data.subset if both come from the same path."""
 
-    encoding: str = ""
+    encoding: Annotated[str, SHAPES_LEARNING] = ""
     """Encoding of all the job's text files, such as "cp1252", "gbk" or "utf-16". Empty: UTF-8."""
 
-    guess_text: Annotated[bool, Unlisted()] = False
+    guess_text: Annotated[bool, SHAPES_LEARNING, Unlisted()] = False
     """Guess the encoding and compression of text files, and drop a CSV file's rows of totals. This
     can garble text. Only a stored run that began so has it."""
 
-    lenient: Annotated[bool, Unlisted()] = False
+    lenient: Annotated[bool, SHAPES_LEARNING, Unlisted()] = False
     """Read globs that mix splits and folders that lack files, skip rows that the chat template
     refuses, train on an evaluation question that has another answer, guess the columns, and only
     warn of an incomplete task. Only a stored run that began so has it."""
 
-    skip_bad_rows: bool = False
+    skip_bad_rows: Annotated[bool, SHAPES_LEARNING] = False
     """Leave out unusable rows with a warning instead of refusing the data."""
 
-    max_row_bytes: Annotated[int, _ROW_SIZES] = MAX_ROW_BYTES
+    max_row_bytes: Annotated[int, SHAPES_LEARNING, _ROW_SIZES] = MAX_ROW_BYTES
     """Maximum size of one row in bytes, as JSON with all its columns but without images."""
 
-    images: Literal["auto", "all", "none"] = "auto"
+    images: Annotated[Literal["auto", "all", "none"], SHAPES_LEARNING] = "auto"
     """The image columns that the model sees. auto: by their names, and a doubtful choice is
     refused (docs/reference/images.md). all: every one. none: no column is read as images."""
 
-    image_folder: Annotated[str, DATA_PATH] = ""
+    image_folder: Annotated[str, SHAPES_LEARNING, DATA_PATH] = ""
     """Folder in which the data's relative image paths start, such as bare file names. Empty: each
     data file's folder, or the working directory for a script's rows."""
 

@@ -9,9 +9,11 @@ from torchtitan_rl_ft.config.derived.plugin_spec import reward_specs, split_libr
 from torchtitan_rl_ft.config.markers import (
     MUTABLE,
     NO_CREDENTIALS,
+    OPERATIONAL,
     PLUGIN,
     PROGRAM,
     SELECTS_PROMPTS,
+    SHAPES_REWARD,
     SHAPES_SAMPLES,
     SHAPES_SCORES,
 )
@@ -23,25 +25,25 @@ Penalty = float | Literal["lowest"]
 
 @dataclass(kw_only=True, slots=True)
 class EnvironmentSection:
-    tools: Annotated[str | list[str], PLUGIN, SHAPES_SAMPLES] = ""
+    tools: Annotated[str | list[str], PLUGIN, SHAPES_REWARD] = ""
     """Functions that the model can call, as file.py:name or module:name, or a list of these
     (docs/reference/environments.md)."""
 
-    factory: Annotated[str, PLUGIN, NO_CREDENTIALS, SHAPES_SAMPLES, SELECTS_PROMPTS] = ""
+    factory: Annotated[str, PLUGIN, NO_CREDENTIALS, SHAPES_REWARD, SELECTS_PROMPTS] = ""
     """An environment with state: a class as file.py:name or module:name, textarena:ID, skyrl:ID,
     verifiers:ID, or the URL of an OpenEnv server."""
 
-    agent: Annotated[str, PLUGIN, SHAPES_SAMPLES, SELECTS_PROMPTS] = ""
+    agent: Annotated[str, PLUGIN, SHAPES_REWARD, SELECTS_PROMPTS] = ""
     """A function that plays an episode through an OpenAI-compatible endpoint, as file.py:name or
     module:name."""
 
-    options: Annotated[dict[str, Any], NO_CREDENTIALS, SHAPES_SAMPLES] = field(default_factory=dict)
+    options: Annotated[dict[str, Any], NO_CREDENTIALS, SHAPES_REWARD] = field(default_factory=dict)
     """Keyword arguments for the factory or the agent."""
 
-    python: Annotated[str, MUTABLE, PROGRAM] = ""
+    python: Annotated[str, OPERATIONAL, MUTABLE, PROGRAM] = ""
     """The Python interpreter that runs the environment. Empty: the job's own."""
 
-    workers: Annotated[PositiveInt, MUTABLE] = 256
+    workers: Annotated[PositiveInt, OPERATIONAL, MUTABLE] = 256
     """Maximum number of episodes that run at the same time. Each has a process."""
 
     max_turns: Annotated[PositiveInt, SHAPES_SAMPLES, SHAPES_SCORES] = 16
@@ -57,24 +59,26 @@ class EnvironmentSection:
     max_calls: Annotated[PositiveInt, SHAPES_SAMPLES, SHAPES_SCORES] = 16
     """Maximum number of tool calls in one reply. Further calls are answered with an error."""
 
-    timeout_s: Annotated[PositiveFloat, MUTABLE] = 300.0
+    timeout_s: Annotated[PositiveFloat, OPERATIONAL, MUTABLE] = 300.0
     """Seconds after which a call of the environment is killed, which counts as a failed call."""
 
-    outage_timeout_s: Annotated[PositiveFloat, MUTABLE] = 1800.0
+    outage_timeout_s: Annotated[PositiveFloat, OPERATIONAL, MUTABLE] = 1800.0
     """Seconds for which the job waits while calls of a reward or the environment fail and no new
     sample is scored. Then it saves and ends, and a resume retries their prompts. Applies to every
     job."""
 
-    error_reward: Annotated[Penalty | None, MUTABLE, SHAPES_SAMPLES, SHAPES_SCORES] = None
+    error_reward: Annotated[Penalty | None, MUTABLE, SHAPES_REWARD, SHAPES_SCORES] = None
     """The reward of a sample on which a reward or the environment fails repeatedly: a number, or
     "lowest" for the lowest of its prompt group, and at most 0. An episode that reaches a limit
     without a reward also gets it. Applies to every job. None: failed calls are tried again and get
     no reward, and such an episode gets "lowest"."""
 
-    timeout_reward: Annotated[Penalty | None, MUTABLE, SHAPES_SAMPLES, SHAPES_SCORES] = None
+    timeout_reward: Annotated[Penalty | None, MUTABLE, SHAPES_REWARD, SHAPES_SCORES] = None
     """Like error_reward, for a call that times out repeatedly. None: error_reward applies."""
 
-    recovery: Annotated[Literal["auto", "replay", "resume", "abandon"], MUTABLE] = "auto"
+    recovery: Annotated[Literal["auto", "replay", "resume", "abandon"], OPERATIONAL, MUTABLE] = (
+        "auto"
+    )
     """What happens to an episode that loses its worker. "replay": repeat its calls on a new
     instance. "resume": continue from the journaled results. "abandon": give it no reward, and do
     not train on it. "auto": "resume" for functions, otherwise "replay"."""

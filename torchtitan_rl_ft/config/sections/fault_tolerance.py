@@ -12,9 +12,11 @@ from typing import Annotated
 
 from torchtitan_rl_ft.config.markers import (
     MUTABLE,
+    OPERATIONAL,
     PER_START,
     SELECTS_OUTER_OPTIMIZER,
     SETS_PACE,
+    SHAPES_LEARNING,
     SHAPES_SAMPLES,
     Automatic,
     Case,
@@ -87,28 +89,29 @@ _ROOM_FOR_CONTEXT = Automatic(
 @dataclass(kw_only=True, slots=True)
 class FaultToleranceSection:
     # TorchTitan's keys ------------------------------------------------------------------
-    enable: Annotated[bool, MUTABLE, Default(True, Case.OWN_TASK)] = False
+    enable: Annotated[bool, OPERATIONAL, MUTABLE, Default(True, Case.OWN_TASK)] = False
     """Train with replica groups under torchft, so that training continues when a group fails.
     False: a single group trains without torchft."""
 
     process_group: Annotated[
-        str, MUTABLE, Automatic("nccl", _GRADIENTS_ON_GPUS, "the visible GPUs")
+        str, OPERATIONAL, MUTABLE, Automatic("nccl", _GRADIENTS_ON_GPUS, "the visible GPUs")
     ] = "gloo"
     """Backend for collectives between replica groups: "gloo" or "nccl"."""
 
     # A group waits in the all-reduce until the slowest one has finished its backward pass.
-    process_group_timeout_ms: Annotated[PositiveInt, MUTABLE, Default(240_000, Case.REAL_SIZE)] = (
-        10000
-    )
+    process_group_timeout_ms: Annotated[
+        PositiveInt, OPERATIONAL, MUTABLE, Default(240_000, Case.REAL_SIZE)
+    ] = 10000
     """Timeout of a collective between replica groups, and of a stall in a heal, in milliseconds.
     After a timeout the step is retried, and a group that has hung meanwhile is killed."""
 
-    replica_id: Annotated[int, MUTABLE, PER_START] = 0
+    replica_id: Annotated[int, OPERATIONAL, MUTABLE, PER_START] = 0
     """This replica group's id, from 0. Set it only for a trainer that you start with --role
     trainer."""
 
     group_size: Annotated[
         int,
+        OPERATIONAL,
         MUTABLE,
         NoEffect(
             "this is TorchTitan's name for the number of replica groups",
@@ -116,10 +119,10 @@ class FaultToleranceSection:
         ),
     ] = 0
 
-    min_replica_size: Annotated[int, MUTABLE] = 1
+    min_replica_size: Annotated[int, OPERATIONAL, MUTABLE] = 1
     """Minimum number of replica groups that can commit a step. With fewer, training waits."""
 
-    semi_sync_method: Annotated[str | None, SELECTS_OUTER_OPTIMIZER] = None
+    semi_sync_method: Annotated[str | None, SHAPES_LEARNING, SELECTS_OUTER_OPTIMIZER] = None
     """With "local_sgd" or "diloco", groups train independently and synchronize parameters once per
     window of sync_steps steps (docs/reference/semi_sync.md). None: average gradients at every
     step."""
@@ -127,46 +130,47 @@ class FaultToleranceSection:
     sync_steps: Annotated[int, SHAPES_SAMPLES, _SEMI_SYNC_ONLY] = 5
     """Inner steps per window. training.steps and the LR schedule then count windows."""
 
-    should_quantize: Annotated[bool, _SEMI_SYNC_ONLY] = False
+    should_quantize: Annotated[bool, SHAPES_LEARNING, _SEMI_SYNC_ONLY] = False
     """Send pseudo-gradients, the changes of the parameters over a window, as integers of
     quantize_bits bits."""
 
-    fragment_sync_delay: Annotated[int, _SEMI_SYNC_ONLY] = 0
+    fragment_sync_delay: Annotated[int, SHAPES_LEARNING, _SEMI_SYNC_ONLY] = 0
     """Inner steps between sending a fragment and merging the result. Above 0, fragments are also
     synchronized inside a window (streaming)."""
 
-    fragment_update_alpha: Annotated[float, _SEMI_SYNC_ONLY] = 0.0
+    fragment_update_alpha: Annotated[float, SHAPES_LEARNING, _SEMI_SYNC_ONLY] = 0.0
     """Weight of a group's local parameters when it merges a fragment: 0 takes the global
     parameters, 1 keeps the local ones. Above 0, it turns streaming on."""
 
-    module_fqns_per_model_fragment: Annotated[list[list[str]], _SEMI_SYNC_ONLY] = field(
-        default_factory=list
+    module_fqns_per_model_fragment: Annotated[list[list[str]], SHAPES_LEARNING, _SEMI_SYNC_ONLY] = (
+        field(default_factory=list)
     )
     """Module names of each fragment. Together they must cover every parameter. Empty: use
     num_fragments."""
 
-    num_fragments: Annotated[int, _SEMI_SYNC_ONLY] = 1
+    num_fragments: Annotated[int, SHAPES_LEARNING, _SEMI_SYNC_ONLY] = 1
     """Number of fragments of about equal size into which semi-sync training splits the model. Each
     is synchronized separately."""
 
     # This package's keys ----------------------------------------------------------------
-    replica_groups: Annotated[PositiveInt, MUTABLE, SETS_PACE, Automatic(1, _OFF)] = 2
+    replica_groups: Annotated[PositiveInt, OPERATIONAL, MUTABLE, SETS_PACE, Automatic(1, _OFF)] = 2
     """Number of replica groups that `torchtitan run` starts."""
 
-    ranks_per_group: Annotated[PositiveInt, MUTABLE, SETS_PACE, _ROOM_FOR_CONTEXT] = 1
+    ranks_per_group: Annotated[PositiveInt, OPERATIONAL, MUTABLE, SETS_PACE, _ROOM_FOR_CONTEXT] = 1
     """Number of ranks (processes) in each replica group."""
 
-    heartbeat_timeout_ms: Annotated[PositiveInt, MUTABLE] = 5000
+    heartbeat_timeout_ms: Annotated[PositiveInt, OPERATIONAL, MUTABLE] = 5000
     """Milliseconds without a heartbeat after which the lighthouse considers a group dead. A rank
     that holds the GIL, or is blocked by its storage, sends none."""
 
-    join_timeout_ms: Annotated[PositiveInt, MUTABLE] = 1000
+    join_timeout_ms: Annotated[PositiveInt, OPERATIONAL, MUTABLE] = 1000
     """Milliseconds that the lighthouse waits for late groups once it could form a quorum."""
 
     # A smaller minimum would form quorums that cannot commit; a larger one would stall groups
     # that can.
     lighthouse_min_replicas: Annotated[
         int,
+        OPERATIONAL,
         MUTABLE,
         NoEffect(
             "the lighthouse uses the same minimum as the replica groups",
@@ -174,40 +178,44 @@ class FaultToleranceSection:
         ),
     ] = 0
 
-    quorum_timeout_s: Annotated[PositiveInt, MUTABLE] = 300
+    quorum_timeout_s: Annotated[PositiveInt, OPERATIONAL, MUTABLE] = 300
     """Seconds that a group waits for a quorum before it fails. It keeps waiting while another group
     is working or waiting for a batch."""
 
-    quorum_retries: Annotated[NonNegativeInt, MUTABLE, _EVERY_SECOND] = 299
+    quorum_retries: Annotated[NonNegativeInt, OPERATIONAL, MUTABLE, _EVERY_SECOND] = 299
     """Retries of a quorum request within quorum_timeout_s, for example while the lighthouse
     restarts. They are quorum_timeout_s / (quorum_retries + 1) seconds apart."""
 
-    manager_timeout_s: Annotated[PositiveInt, MUTABLE, _AS_A_COLLECTIVE, Unlisted()] = 100
+    manager_timeout_s: Annotated[
+        PositiveInt, OPERATIONAL, MUTABLE, _AS_A_COLLECTIVE, Unlisted()
+    ] = 100
     """Timeout for a commit vote, and for a stall in the state transfer of a heal, in seconds."""
 
-    max_commit_retries: Annotated[PositiveInt, MUTABLE] = 20
+    max_commit_retries: Annotated[PositiveInt, OPERATIONAL, MUTABLE] = 20
     """Times that a group retries a refused step with the same quorum members before it fails."""
 
-    heal_address: str = ""
+    heal_address: Annotated[str, OPERATIONAL] = ""
     """Host or host:port from which other groups fetch this group's state to heal. Empty: the
     address that it listens on (loopback, or TORCHTITAN_RL_FT_HOST). It is printed at startup."""
 
-    heal_port: Port = 0
+    heal_port: Annotated[Port, OPERATIONAL] = 0
     """Port on which the job's first rank serves its state for healing. Further ranks use the
     following ports, and a port in heal_address counts up in the same way. 0: any free port."""
 
     # With a real model, the transfer is most of any heal.
-    heal_warn_share: Annotated[float, UP_TO_ONE] = 1.0
+    heal_warn_share: Annotated[float, OPERATIONAL, UP_TO_ONE] = 1.0
     """Warn when the state transfer takes more than a second and more than this fraction of a heal,
     which lasts from the quorum request until the state is loaded."""
 
-    outer_lr: Annotated[float, _SEMI_SYNC_ONLY, _DILOCO_ONLY] = 0.7
+    outer_lr: Annotated[float, SHAPES_LEARNING, _SEMI_SYNC_ONLY, _DILOCO_ONLY] = 0.7
     """Learning rate of the outer optimizer."""
 
-    outer_momentum: Annotated[float, SELECTS_OUTER_OPTIMIZER, _SEMI_SYNC_ONLY, _DILOCO_ONLY] = 0.9
+    outer_momentum: Annotated[
+        float, SHAPES_LEARNING, SELECTS_OUTER_OPTIMIZER, _SEMI_SYNC_ONLY, _DILOCO_ONLY
+    ] = 0.9
     """Nesterov momentum of the outer optimizer, from 0 to below 1."""
 
-    quantize_bits: Annotated[int, _EIGHT_OR_FOUR, _QUANTIZED_ONLY] = 8
+    quantize_bits: Annotated[int, SHAPES_LEARNING, _EIGHT_OR_FOUR, _QUANTIZED_ONLY] = 8
     """Bits per value of a quantized pseudo-gradient. 8 sends about a quarter of the bytes of
     float32, and 4 about an eighth, with a larger rounding error (docs/reference/semi_sync.md)."""
 

@@ -9,11 +9,13 @@ from torchtitan_rl_ft.config.markers import (
     FOR_EVALUATION,
     MUTABLE,
     NODE_FOLDER,
+    OPERATIONAL,
     OUTPUT_PATH,
     PER_START,
     REAL_PATH,
     SELECTS_MODEL,
     SETS_PACE,
+    SHAPES_LEARNING,
     Unlisted,
     every_key,
 )
@@ -23,32 +25,32 @@ from torchtitan_rl_ft.config.ranges import NonNegativeFloat
 @every_key(MUTABLE)
 @dataclass(kw_only=True, slots=True)
 class JobSection:
-    config_file: Annotated[str, PER_START] = ""
+    config_file: Annotated[str, OPERATIONAL, PER_START] = ""
     """The job's TOML file: a path, or the name of a file shipped with the package. Command line
     only."""
 
-    module: str = "torchtitan_rl_ft"
+    module: Annotated[str, SHAPES_LEARNING] = "torchtitan_rl_ft"
     """Module whose config registry supplies the base configuration (TorchTitan's --module)."""
 
-    config: str = "base"
+    config: Annotated[str, SHAPES_LEARNING] = "base"
     """Function of that registry to call (TorchTitan's --config)."""
 
-    dump_folder: Annotated[str, OUTPUT_PATH, PER_START] = "./outputs/rl_ft"
+    dump_folder: Annotated[str, OPERATIONAL, OUTPUT_PATH, PER_START] = "./outputs/rl_ft"
     """The run folder. It receives the run's checkpoints, journal, logs, events and exports."""
 
-    use_gpus: bool = True
+    use_gpus: Annotated[bool, OPERATIONAL] = True
     """Use the visible GPUs, if there are any. False: run on the CPU."""
 
-    layout: Literal["manual", "auto"] = "auto"
+    layout: Annotated[Literal["manual", "auto"], OPERATIONAL] = "auto"
     """auto: fit the job to the GPUs, by choosing colocation, engines, replica groups, their ranks
     and the micro-batch size. Keys that you set are kept (docs/reference/gpus.md). manual: unset
     keys have their defaults."""
 
-    description: str = ""
+    description: Annotated[str, OPERATIONAL] = ""
     """Free text, stored in config.resolved.json."""
 
 
-@every_key(SELECTS_MODEL)
+@every_key(SHAPES_LEARNING, SELECTS_MODEL)
 @dataclass(kw_only=True, slots=True)
 class ModelSection:
     name: Annotated[str, Unlisted()] = "qwen3"
@@ -72,7 +74,7 @@ class ModelSection:
     """Seed for the tiny model's random weights."""
 
 
-@every_key(MUTABLE)
+@every_key(OPERATIONAL, MUTABLE)
 @dataclass(kw_only=True, slots=True)
 class ExportSection:
     final: bool = True

@@ -5,13 +5,20 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Annotated
 
-from torchtitan_rl_ft.config.markers import NODE_FOLDER, SELECTS_MODEL, Condition, Tunes, every_key
+from torchtitan_rl_ft.config.markers import (
+    NODE_FOLDER,
+    SELECTS_MODEL,
+    SHAPES_LEARNING,
+    Condition,
+    Tunes,
+    every_key,
+)
 from torchtitan_rl_ft.config.ranges import POSITIVE_OR_NONE, NonNegativeInt
 
 _OFF = Condition("lora.rank", "LoRA off", lambda job: not job.sections.lora.enabled)
 
 
-@every_key(SELECTS_MODEL)
+@every_key(SHAPES_LEARNING, SELECTS_MODEL)
 @dataclass(kw_only=True, slots=True)
 class LoraSection:
     rank: NonNegativeInt = 0

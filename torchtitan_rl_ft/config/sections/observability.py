@@ -8,6 +8,7 @@ from typing import Annotated
 from torchtitan_rl_ft.config.markers import (
     COMMAND,
     MUTABLE,
+    OPERATIONAL,
     READ_ONCE_BY_SERVING,
     Automatic,
     Computed,
@@ -31,7 +32,7 @@ _FOLLOWS_WINDOW = Automatic(
 )
 
 
-@every_key(MUTABLE)
+@every_key(OPERATIONAL, MUTABLE)
 @dataclass(kw_only=True, slots=True)
 class ObservabilitySection:
     ettr_window_s: PositiveFloat = 3600.0
@@ -88,7 +89,7 @@ class ObservabilitySection:
     """Also profile the engines during profile_steps."""
 
 
-@every_key(MUTABLE, READ_ONCE_BY_SERVING)
+@every_key(OPERATIONAL, MUTABLE, READ_ONCE_BY_SERVING)
 @dataclass(kw_only=True, slots=True)
 class OtelSection:
     endpoint: str = ""

@@ -10,6 +10,7 @@ from typing import Annotated, Literal
 
 from torchtitan_rl_ft.config.markers import (
     MUTABLE,
+    OPERATIONAL,
     PER_START,
     SELECTS_OPTIMIZER,
     Automatic,
@@ -62,7 +63,7 @@ def _without_saves(value: bool | float) -> Automatic:
     return Automatic(value, _SAVES_NOTHING, "nothing is saved", sources)
 
 
-@every_key(MUTABLE)
+@every_key(OPERATIONAL, MUTABLE)
 @dataclass(kw_only=True, slots=True)
 class RecoverySection:
     # Restarts ---------------------------------------------------------------------------
@@ -78,9 +79,10 @@ class RecoverySection:
     """Refuse to start when there is no checkpoint."""
 
     allow_changes: Annotated[bool, PER_START] = False
-    """Continue a run that another job file or script has trained, or a command with other learning
-    keys. With other data or weights of the sets, begin a new stage (docs/reference/data.md#stages).
-    On a complete run, evaluate and export with another reward. False: refuse such a job."""
+    """Continue a run with another reward, job file or script, or with other learning keys in its
+    command. With other data or weights of the sets, begin a new stage
+    (docs/reference/data.md#stages). On a complete run, evaluate and export with another reward.
+    False: refuse such a job."""
 
     role_max_restarts: NonNegativeInt = 3
     """Restarts of one role or engine allowed within role_restart_window_s, and also while the run

@@ -7,6 +7,7 @@ from typing import Annotated
 
 from torchtitan_rl_ft.config.markers import (
     GROWS_WITH_MODEL,
+    OPERATIONAL,
     OUTPUT_PATH,
     Automatic,
     Computed,
@@ -25,7 +26,7 @@ _OUTLASTS_STALLS = Automatic(
 )
 
 
-@every_key(Unused(when("rollout.weight_transport", "disk")))
+@every_key(OPERATIONAL, Unused(when("rollout.weight_transport", "disk")))
 @dataclass(kw_only=True, slots=True)
 class WeightsSection:
     holders: int = 1
