@@ -85,6 +85,24 @@ def made(*argv):
     return job(Path(), GOOD, *argv)
 
 
+def test_every_key_declares_whether_it_shapes_learning(monkeypatch):
+    def undeclared():
+        keys.load_schema.cache_clear()
+        found = keys.load_schema().all_keys()
+        return [key.name for key in found if sum(map(key.markers.count, m.EFFECTS)) != 1]
+
+    assert undeclared() == ["budget", "hint_file", "attempt"]  # of NextRL
+    assert keys.load_schema().find("rl.budget").shapes_learning
+    monkeypatch.setitem(Sections.__annotations__, "rl", RLSection)
+    assert undeclared() == [], "give each of these one marker of markers.EFFECTS"
+
+
+def test_no_key_that_decides_scores_or_the_initial_weights_is_operational():
+    flags = {m.SHAPES_SCORES, m.INITIAL_LOAD, m.SELECTS_MODEL, m.FIXED}
+    found = (key for key in keys.load_schema().all_keys() if flags & {*key.markers})
+    assert [key.path for key in found if not key.shapes_learning] == []
+
+
 def test_defaults():
     on_gpus = made("--cluster.launcher=ray", "--model.hf_assets_path=.").on_nodes(with_gpus=True)
     for resolved, expected in (

@@ -13,7 +13,7 @@ from torchtitan_rl_ft import config_registry
 from torchtitan_rl_ft.config import overlay
 from torchtitan_rl_ft.config.derived.decay import RATIO
 from torchtitan_rl_ft.config.resolve import Resolved, resolve
-from torchtitan_rl_ft.job.mirror.recipe import Recipe
+from torchtitan_rl_ft.job.mirror.identity import Identity
 from torchtitan_rl_ft.job.preflight import checks
 from torchtitan_rl_ft.job.resuming import Resume
 from torchtitan_rl_ft.job.upgrade.configuration import KEPT
@@ -101,8 +101,8 @@ def test_a_new_run_in_the_folder_of_a_released_one_decays(tmp_path):
 
 
 def test_a_mirror_recognizes_a_released_run_before_the_download(tmp_path):
-    released = Recipe.of(start(tmp_path / "old", COSINE, f"--{RATIO}=0"))
-    assert not released.differences(Recipe.of(start(tmp_path / "new", COSINE)))
+    released = Identity(start(tmp_path / "old", COSINE, f"--{RATIO}=0")).experiment
+    assert not Identity(start(tmp_path / "new", COSINE)).differences(released)
 
 
 def test_a_resume_may_add_a_decay_and_says_if_its_length_changes(tmp_path):

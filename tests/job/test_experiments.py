@@ -18,8 +18,7 @@ from torchtitan_rl_ft.base.run_folder import CALLER_ENV, CALLER_ID_ENV, RunFolde
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved, resolve
 from torchtitan_rl_ft.config.schema.keys import load_schema
-from torchtitan_rl_ft.job import run_lock, setup
-from torchtitan_rl_ft.job.experiment import shapes_learning
+from torchtitan_rl_ft.job import failed_code, rescoring, run_lock, setup
 from torchtitan_rl_ft.job.preflight.inputs import opened
 from torchtitan_rl_ft.job.roles import supervisor
 from torchtitan_rl_ft.journal.episode_turns import TurnRow
@@ -27,6 +26,7 @@ from torchtitan_rl_ft.journal.samples import SampleChunk
 from torchtitan_rl_ft.journal.store import Journal, NewGroup
 from torchtitan_rl_ft.rollout.outdated_samples import reissue_outdated
 from torchtitan_rl_ft.task.plugins import objects
+from torchtitan_rl_ft.task.plugins.retries import CallsKeepFailing
 from torchtitan_rl_ft.task.plugins.sources import used_mark, written_mark
 
 ALLOW = "--recovery.allow_changes"
@@ -119,7 +119,9 @@ def test_no_score_of_another_reward_stays(change):
     assert sealed() == SEALED > SAVED
     REWARDS[change]()
     assert "is complete" in refusal(COMPLETE)
-    resume()
+    problem = refusal()
+    assert "another reward" in problem and "--to-step 0" in problem and ALLOW[2:] in problem
+    resume(ALLOW)
     resume()  # the first may be killed before its rollout role starts
     with journal_as_rollout_opens_it() as journal:
         assert journal.tip.step == len(journal.plan) == SAVED
@@ -156,15 +158,76 @@ def test_no_score_of_a_sets_earlier_reward_stays(change):
         "code": ("own.py", "...", "return 1"),
     }
     edit(*edits[change])
-    assert "is complete" in refusal(COMPLETE)
-    resume()
+    assert "is complete" in refusal(COMPLETE) and "another reward" in refusal()
+    resume(ALLOW)
     with journal_as_rollout_opens_it() as journal:
         assert len(journal.plan) == SAVED and not journal.accepted()
 
 
+def test_another_reward_may_start_over():
+    REWARDS["code"]()
+    assert cli.main(["rollback", "run", "--to-step=0", "--yes"]) == 0
+    resume()
+    assert sealed() == 0
+
+
+def test_the_reward_of_the_checkpoint_may_return():
+    REWARDS["code"]()
+    resume(ALLOW)
+    edit("reward.py", "return 1", "...")
+    resume()
+
+
+def fail_in(call):
+    with pytest.raises(Exception), failed_code.noting(configured()):  # noqa: B017
+        call()
+
+
+def keep_failing(spec="reward.py:score"):
+    error = CallsKeepFailing(f"rl.reward = '{Path.cwd()}/{spec}' failed on row 1", may_pass=True)
+    raise ConfigError(str(error)) from error
+
+
+@pytest.mark.parametrize("change", ["code", "import"])
+def test_the_code_in_which_the_last_job_failed_may_be_mended_once(change):
+    fail_in(keep_failing)
+    assert "another reward" in refusal("--rl.reward_weights=[2]")
+    REWARDS[change]()
+    resume("--environment.error_reward=0")
+    assert sealed() == SAVED
+    resume("--environment.error_reward=0")
+    Path("base.py").write_text("BASE = 2")
+    assert "another reward" in refusal("--environment.error_reward=0")
+
+
+def test_a_failure_excuses_no_other_code():
+    Path("rules.py").write_text("def score(completions, **_): 1 / 0")
+    edit("job.toml", "reward.py:score?url=http://a/v1/score", "reward.py:score,rules.py:score")
+    resume(ALLOW)
+    REWARDS["code"]()
+    fail_in(lambda: keep_failing("rules.py:score"))
+    assert "reward.py" in refusal()
+    fail_in(lambda: exec(compile("1 / 0", f"{Path.cwd()}/reward.py", "exec")))  # as a data source
+    resume()
+
+
+def test_a_failure_that_a_restart_has_cured_excuses_nothing():
+    fail_in(keep_failing)
+    with failed_code.noting(configured()):
+        REWARDS["code"]()
+    assert "another reward" in refusal()
+
+
+def test_only_a_complete_run_is_scored_again(monkeypatch):
+    monkeypatch.setattr(rescoring, "changed_reward", lambda job, step, warn: f"at step {step}")
+    assert f"another reward: at step {SAVED}" in refusal(COMPLETE)
+    resume(COMPLETE, ALLOW)
+    resume()
+
+
 def test_a_kill_during_the_discard_repeats_it(monkeypatch):
     REWARDS["code"]()
-    resume()
+    resume(ALLOW)
     with monkeypatch.context() as patch, pytest.raises(ZeroDivisionError):
         patch.setattr(Journal, "finish_order", lambda *_: 1 / 0)
         sealed()
@@ -176,8 +239,8 @@ def test_an_edit_is_found_without_the_inputs_which_no_mirror_has():
     resume(COMPLETE)
     shutil.rmtree("run/inputs")
     REWARDS["import"]()
-    assert "version of" in refusal(COMPLETE)
-    resume()
+    assert "version of" in refusal(COMPLETE) and "version of" in refusal()
+    resume(ALLOW)
     assert sealed() == SAVED
 
 
@@ -193,13 +256,25 @@ def test_a_file_counts_if_a_job_has_imported_it_but_not_if_it_has_written_it():
     assert sealed() == SEALED
 
 
+def test_a_job_that_has_imported_fewer_files_has_the_same_reward():
+    for names in (["rules.py", "more.py"], ["rules.py"]):
+        Path("more.py").write_text("MORE = 0")
+        resume()
+        for name in names:
+            used_mark(name, RunFolder("run").latest_inputs()).touch()
+    edit("rules.py", "0", "1")
+    assert "rules.py" in refusal()
+    edit("rules.py", "1", "0")
+    resume()
+
+
 def test_the_objects_and_variables_of_a_script_count(monkeypatch):
     def script(stub, value):
         index = {"sources": {"f": f"# {stub}"}, "values": {"__main__:f": {"m.SCALE": value}}}
         monkeypatch.setattr(objects, "index", lambda: index)
         return "--rl.reward=__main__:f"
 
-    resume(script("a", "1"))
+    resume(script("a", "1"), ALLOW)
     edit("run/journal/experiments.json", f'"after_step":{SAVED}', '"after_step":1')
     resume(script("a", "1"), COMPLETE)
     assert "__main__:f" in refusal(script("b", "1"), COMPLETE)
@@ -208,12 +283,12 @@ def test_the_objects_and_variables_of_a_script_count(monkeypatch):
 
 def test_batches_that_a_rollback_keeps_are_scored_again():
     REWARDS["code"]()
-    resume()
+    resume(ALLOW)
     Path("run/journal/resume.json").unlink()  # as if the reward had changed after the last batch
     edit("run/journal/experiments.json", f'"after_step":{SAVED}', f'"after_step":{SEALED}')
     assert cli.main(["rollback", "run", f"--to-step={SAVED + 1}", "--yes"]) == 0
     assert sealed() == SAVED + 1
-    resume()
+    resume(ALLOW)
     assert sealed() == SAVED
 
 
@@ -233,7 +308,7 @@ def test_a_complete_run_answers_only_the_job_that_trained_it(capsys):
 
 
 def test_a_time_limit_counts_only_if_it_decides_a_score():
-    keys = {key.path for key in filter(shapes_learning, load_schema().all_keys())}
+    keys = {key.path for key in load_schema().all_keys() if key.shapes_learning}
     assert "rl.code_time_s" in keys and "rl.reward_timeout_s" not in keys
 
 
@@ -250,7 +325,8 @@ def test_a_run_that_was_rolled_back_is_not_complete():
     REWARDS["code"]()
     assert "is complete" in refusal()
     assert cli.main(["rollback", "run", f"--to-step={SAVED}", "--yes"]) == 0
-    resume()
+    assert "is complete" not in refusal()
+    resume(ALLOW)
 
 
 def test_a_sweep_does_not_continue_from_a_run_that_has_stopped():
@@ -258,8 +334,8 @@ def test_a_sweep_does_not_continue_from_a_run_that_has_stopped():
     assert ALLOW[2:] in refusal("--optimizer.lr=0.2")
     resume("--optimizer.lr=0.1", "--training.steps=20")
     resume("--optimizer.lr=0.2", ALLOW)
-    resume("--optimizer.lr=0.2", "--rl.reward_weights=[2]")
-    resume("--optimizer.lr=0.2", "--rl.reward_weights=[3]")
+    resume("--optimizer.lr=0.2", "--rl.reward_weights=[2]", ALLOW)
+    assert "another reward" in refusal("--optimizer.lr=0.2", "--rl.reward_weights=[3]")
 
 
 @pytest.mark.parametrize("change", [*REWARDS.values(), lambda: set_in_rl("entropy_coef = 0.1")])
@@ -271,14 +347,15 @@ def test_a_scripts_next_experiment_does_not_continue_one_that_has_stopped(change
     change()
     assert ALLOW[2:] in refusal("--training.steps=30")
     monkeypatch.setenv(CALLER_ID_ENV, "second")  # the user has made the edit
-    resume()
+    resume(*[ALLOW] * (change in REWARDS.values()))
 
 
 def test_a_script_may_train_its_complete_run_on_with_another_reward(monkeypatch):
     monkeypatch.setenv(CALLER_ID_ENV, "first")
     resume(COMPLETE)
     REWARDS["code"]()
-    resume()
+    assert "another reward" in refusal()
+    resume(ALLOW)
     assert sealed() == SAVED
 
 
@@ -313,7 +390,7 @@ def test_a_checkout_may_move_with_its_run(move, monkeypatch, tmp_path):
     resume(COMPLETE)
     assert sealed() == SEALED
     monkeypatch.chdir(move(tmp_path / "moved", tmp_path / "again"))
-    REWARDS["code"]()
+    set_in_rl("entropy_coef = 0.1")
     resume()
 
 

@@ -44,7 +44,9 @@ def test_an_edited_plug_in_is_another_experiment(scene):
     running = scene.uploader()
     Path("neighbour.py").write_text("SIGN = -1")
     running.update(END)
-    with pytest.raises(ConfigError, match="code of environment.factory, .*rl.reward: .* download"):
+    with pytest.raises(
+        ConfigError, match=r"environment.factory \(.*neighbour.py.*rl.reward.* download"
+    ):
         scene.start("second")
     scene.command("download", scene.url, "second")
     assert scene.upload(scene.start("second").name).held.folder.endswith("second")
@@ -63,7 +65,7 @@ def test_another_teacher_is_another_experiment(scene):
     use("/elsewhere/teacher")
     scene.start("same")
     use("/models/larger")
-    with pytest.raises(ConfigError, match="which differs in rollout.groups: "):
+    with pytest.raises(ConfigError, match=r"which differs in rollout.groups \(teacher\): "):
         scene.start("second")
 
 

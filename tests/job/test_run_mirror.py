@@ -200,7 +200,7 @@ def test_a_damaged_checkpoint_does_not_replace_the_mirrors(scene):
 @pytest.mark.parametrize(
     ("change", "message"),
     [
-        ({"format": 2}, "has format 2"),
+        ({"format": 3}, "has format 3"),
         *(
             ({"files": {name: {"size": 0, "blocks": []}}}, "not a file of a run folder")
             for name in ("../out", "TMP/out", "checkpoint/../../out", "", ".supervisor.lock")

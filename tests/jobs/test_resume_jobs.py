@@ -85,12 +85,40 @@ def test_kept_engines_sample_again_from_the_checkpoint_after_an_edit_of_the_rewa
         job.start(*keys, "--training.steps=999").wait_step(4)
         job.kill()
         (tmp_path / "reward.py").write_text(reward.format(9))
-        assert job.start(*keys, "--training.steps=6").end() == 0, job.story()
+        assert job.start(*keys, "--training.steps=6").end() == ExitCode.CONFIG
+        assert "with another reward" in job.err() and ALLOW.lstrip("-") in job.err()
+        assert job.start(*keys, "--training.steps=6", ALLOW).end() == 0, job.story()
         assert job.events(Kind.RUN)[-2].phase == "reattach"
         rewards = [row["reward/mean"] for row in committed_rows(job.metrics())]
         assert rewards == [0.5] + [9.5] * 5
         assert_each_prompt_trained_once(job, 24)
         assert job.folder.path.stat().st_mode & 0o777 == 0o700
+
+
+CHANGING = """
+def score(completions, trainer_state, **_):
+    if trainer_state.global_step == {fails_at}:
+        raise KeyError("unit")
+    return [float(open("base").read()) + i % 2 for i in range(len(completions))]
+"""
+
+
+def test_a_mended_reward_resumes_and_its_input_belongs_to_the_result(tmp_path):
+    (reward := tmp_path / "reward.py").write_text(CHANGING.format(fails_at=2))
+    keys = ["--rollout.engines=1", "--fault_tolerance.replica_groups=1", "--rl.eval_prompts=0"]
+    keys += [f"--rl.reward={reward}:score", "--training.steps=4", "--rl.mode=sync"]
+    keys += ["--environment.outage_timeout_s=2", "--rollout.retain_ttl=0"]
+    (base := tmp_path / "base").write_text("0")
+    with Job(tmp_path / "run") as job:
+        assert job.start(*keys).end() == ExitCode.FAILED, job.story()
+        assert job.newest_checkpoint() == 2
+        reward.write_text(CHANGING.format(fails_at=None))
+        assert job.start(*keys).end() == 0 and job.step() == 4, job.story()
+        assert job.start(*keys).end() == 0 and "trains nothing" in job.err()
+        assert "cannot check" not in job.err()
+        base.write_text("5")
+        assert job.start(*keys).end() == ExitCode.CONFIG
+        assert "score now gives 5 instead of 0" in job.err()
 
 
 # Another layout trains the same batches, after the kernel has killed the trainers ---------

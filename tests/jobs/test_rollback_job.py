@@ -94,7 +94,7 @@ def test_a_copy_of_released_episodes_trains_the_same_prompts_with_a_mended_rewar
         shutil.copytree(original.run, work.run)
         command = shlex.split(work.output("rollback", "run", "--to-step", 4).splitlines()[-1])[2:]
         keys = "--training.steps 8 --rl.mode async --rollout.retain_ttl 0 --rl.reward mended:reward"
-        keys += " --rl.max_policy_age 1"
+        keys += " --rl.max_policy_age 1 --recovery.allow_changes"
         work.start(
             *command, *keys.split(), "--checkpoint.interval=1", "--checkpoint.keep_latest_k=2"
         )

@@ -95,6 +95,7 @@ job = {
 if sys.argv[2:]:
     found = torchtitan_rl_ft.evaluate(None, job, samples=2, step=int(sys.argv[1]))
     sys.exit(print(found["step"], found["rewards/shaped/mean"], found["rewards/third/mean"]))
+job["recovery.allow_changes"] = int(sys.argv[1]) > 7  # the reward is edited after step 7
 sys.exit(torchtitan_rl_ft.run(None, job).exit_code)
 '''
 NEIGHBOUR = """

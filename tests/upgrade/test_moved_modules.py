@@ -14,7 +14,7 @@ from torchtitan_rl_ft.cli.api.contents import Contents
 from torchtitan_rl_ft.config.derived.plugin_spec import PluginSpec
 from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.job.experiment import Experiment
-from torchtitan_rl_ft.job.mirror.recipe import Recipe
+from torchtitan_rl_ft.job.upgrade.mirror import experiment_of
 from torchtitan_rl_ft.job.upgrade.tables import MOVED
 from torchtitan_rl_ft.task.environments import seeding
 from torchtitan_rl_ft.task.environments.hosting import EnvironmentHost
@@ -60,7 +60,7 @@ def test_a_moved_plug_in_is_the_same_experiment(tmp_path, monkeypatch):
         resolve([f"--rl.data_source=torchtitan_rl_ft.{part}upgrade.math_problems:MathProblems"])
         for part in ("", "job.")
     )
-    assert Recipe.of(old) == Recipe.of(new)
+    assert experiment_of(old, Sources()) == experiment_of(new, Sources())
     assert Experiment.of(old, Sources(), 0) == Experiment.of(new, Sources(), 0)
 
 

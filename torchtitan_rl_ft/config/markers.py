@@ -1,9 +1,9 @@
 """The properties of a key, which it declares in its annotation beside its type and range:
 
-    retries: Annotated[int, MUTABLE, Default(5, Case.REAL_SIZE), Unused(when("rl.mode", "sync"))]
+    retries: Annotated[int, OPERATIONAL, MUTABLE, Unused(when("rl.mode", "sync"))]
 
-A kept serving session refuses a change of an unmarked key, and a resume applies it. `torchtitan
-help` and the reference print each marker's `note`.
+Each key has one of `EFFECTS`. A kept serving session refuses a change of a key that is not
+`MUTABLE`. `torchtitan help` and the reference print each marker's `note`.
 """
 
 from __future__ import annotations

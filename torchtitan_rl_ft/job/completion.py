@@ -13,8 +13,8 @@ from torchtitan_rl_ft.config.derived.start_state import JobStart
 from torchtitan_rl_ft.config.origins import Source
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.job import resuming, setup, user_code
+from torchtitan_rl_ft.job.mirror.identity import Identity
 from torchtitan_rl_ft.job.mirror.manifest import Manifest
-from torchtitan_rl_ft.job.mirror.recipe import Recipe
 from torchtitan_rl_ft.rollout.evaluation.series import stored_figures
 from torchtitan_rl_ft.rollout.plugins import has_kept_data
 from torchtitan_rl_ft.task.plugins.sources import Sources
@@ -65,7 +65,7 @@ def _is_unchanged(job: Resolved, mirrored: Manifest | None, end_wall_s: float) -
     if inputs is None:  # as after a download
         return bool(
             mirrored
-            and not (job.sections.data.has_rows or mirrored.recipe.differences(Recipe.of(job)))
+            and not (job.sections.data.has_rows or Identity(job).differences(mirrored.experiment))
         )
     if Sources.load(inputs).read_at > end_wall_s or user_code.changes(inputs, user_code.read(job)):
         return False

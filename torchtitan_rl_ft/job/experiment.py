@@ -1,7 +1,8 @@
-"""Notes which keys and code have trained each part of a run, so that a later job can be compared.
+"""The record that says which run this is: the keys and the code that have trained it.
 
-The stored configuration and inputs cannot tell that. They may belong to a job that trained nothing
-or was rolled back, and a mirror has no inputs. The note holds digests instead of values.
+The run folder has one for each part of the run, and a mirror's manifest and claim have their job's.
+The stored configuration and inputs cannot serve. They may belong to a job that trained nothing or
+was rolled back, and a mirror has no inputs. The record holds digests instead of values.
 """
 
 from __future__ import annotations
@@ -11,8 +12,6 @@ import hashlib
 import importlib.util
 import json
 import os
-import re
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -20,20 +19,19 @@ import msgspec
 
 from torchtitan_rl_ft.base.files import read_if_exists, write_atomic
 from torchtitan_rl_ft.base.run_folder import CALLER_ENV, CALLER_ID_ENV, RunFolder
+from torchtitan_rl_ft.config.derived import decay
 from torchtitan_rl_ft.config.derived.debug_mode import journaling
 from torchtitan_rl_ft.config.derived.groups import takes_versions
+from torchtitan_rl_ft.config.derived.mirror import HIDDEN
 from torchtitan_rl_ft.config.derived.plugin_spec import PluginSpec, reward_specs, split_library
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.markers import (
     DATA_PATH,
-    FIXED,
-    FOR_EVALUATION,
-    INITIAL_LOAD,
     NODE_FOLDER,
     PLUGIN,
     SELECTS_PROMPTS,
+    SHAPES_REWARD,
     SHAPES_SAMPLES,
-    SHAPES_SCORES,
 )
 from torchtitan_rl_ft.config.origins import Source
 from torchtitan_rl_ft.config.registry import OWN_MODULE
@@ -50,22 +48,8 @@ GROUPS = "rollout.groups"
 COMPUTED = "computed imports"
 """Stands for a key if a file was imported by a computed name, so that its plug-in is unknown."""
 
-_LEARNING = re.compile(
-    r"(model|lora|data|rl|optimizer|lr_scheduler)\.|training\.(max_norm|dtype|mixed_precision)"
-    r"|debug\.seed|fault_tolerance\.(semi_sync_method|sync_steps|outer_|.*(fragment|quantize))"
-)
-_OPERATION = re.compile(
-    r"eval_|epochs|workers|concurren|implementation|_s$|^(check|isolate)_|_(batches|failures)$"
-)
-_REWARD = ("rl.reward", "rl.filter", "rl.overlong_", "environment.", GROUPS, COMPUTED)
-
-
-def shapes_learning(key: Key) -> bool:
-    if SHAPES_SCORES in key.markers:
-        return True
-    if FOR_EVALUATION in key.markers or _OPERATION.search(key.name):
-        return False
-    return bool(_LEARNING.match(key.path) or {FIXED, INITIAL_LOAD, SHAPES_SAMPLES} & {*key.markers})
+_PENALTIES = "environment.error_reward", "environment.timeout_reward"
+"""The error of a call that keeps failing advises to set these."""
 
 
 class Change(msgspec.Struct, frozen=True):
@@ -77,13 +61,13 @@ class Change(msgspec.Struct, frozen=True):
 
     @property
     def is_of_reward(self) -> bool:
-        return self.key.startswith(_REWARD)
+        return self.key in (*load_schema().marked(SHAPES_REWARD), GROUPS, COMPUTED)
 
     @property
     def shapes_samples(self) -> bool:
         """Whether a sample, its score or its place in a batch may depend on it."""
         marked = {*load_schema().marked(SHAPES_SAMPLES), *load_schema().marked(SELECTS_PROMPTS)}
-        return self.is_of_reward or self.key in (*marked, "rl.teacher")
+        return self.is_of_reward or self.key in marked
 
 
 class Experiment(msgspec.Struct):
@@ -114,14 +98,27 @@ class Experiment(msgspec.Struct):
     """By key, the digest of each file and object, and of each variable that a script has set. A key
     is missing if they are not known."""
 
+    names: dict[str, list[str]] = {}
+    """As `values`, for what only the run's own files can tell apart, such as two models in other
+    folders. Before a download, these are compared instead."""
+
+    failed: list[str] | None = None
+    """If its job has failed in the user's code: those plug-ins and files, as far as known."""
+
+    digests: int = 2
+    """How the digests were computed. Only those of one kind can be compared."""
+
     @classmethod
     def of(cls, job: Resolved, code: Sources, after_step: int, script: str = "") -> Experiment:
         """It has the code of only those plug-ins that `code` holds."""
         file = job.sections.job.config_file
         file = os.path.realpath(file) if os.path.isfile(file) else ""
         found = cls(after_step, str(job.run_folder.path), file, script)
-        for key in _keys(job):
-            found.values[key.path] = [*map(_digest, _spellings(job, key))]
+        for key in load_schema().all_keys():
+            if not key.shapes_learning or key.path in job.missing:
+                continue
+            if HIDDEN not in str(job.get(key.path)):  # by the mirror from which the run came
+                found._add_value(job, key)
             origin = job.origins[key.path]
             if origin.is_users and not origin.detail.startswith(f"{OWN_MODULE}:"):
                 found.chosen.append(key.path)
@@ -131,6 +128,7 @@ class Experiment(msgspec.Struct):
             if not takes_versions(group):  # a teacher or a judge
                 name = f"{GROUPS}.{group.name}"
                 found.values[name] = [*map(_digest, _places(job, group.model))]
+                found.names[name] = _names(group.model)
         for path, specs in user_code.with_libraries(job).items():
             found._add_code(path, specs, code)
         return found
@@ -148,6 +146,20 @@ class Experiment(msgspec.Struct):
             now = Sources()
             found.code[COMPUTED] = {path: _digest(now.files[path]) for path in now.read(names)}
         return found
+
+    def _add_value(self, job: Resolved, key: Key) -> None:
+        """A resume recognizes the model and the data by their content, wherever they are."""
+        value, path = job.get(key.path), key.path
+        is_model = key.section == "model" or path == "lora.adapter_path"
+        if not (is_model or (DATA_PATH in key.markers and journaling(job.sections.rollout))):
+            self.values[path] = [*map(_digest, _spellings(job, key))]
+        if is_model or key.table or {DATA_PATH, NODE_FOLDER} & {*key.markers}:
+            self.names[path] = _names(value)
+        if path == decay.RATIO and job.origins[path].source is Source.CHOSEN:
+            self.names[path] = [_digest(value), _digest(0.0)]  # the run may have begun without it
+        for table in job.sections.data.sets if path == "data.sets" else ():
+            reward = [*map(_without_folder, reward_specs(table.reward)), table.reward_weights]
+            self.values[f"rl.reward.the reward of the set {table.name}"] = [_digest(reward)]
 
     def _add_code(self, path: str, specs: list[PluginSpec], code: Sources) -> None:
         keys = [spec.key for spec in specs if not loading.is_built_in(spec)]
@@ -172,6 +184,29 @@ class Experiment(msgspec.Struct):
                 found += [Change(key, name) for name in edited]
         return found
 
+    def deliberate(self, changes: list[Change], earlier: Experiment) -> list[Change]:
+        """Without the values that only follow from other keys, or from the host."""
+        chosen = {*self.chosen, *earlier.chosen}
+        return [change for change in changes if change.code or change.key in chosen]
+
+    def by_name(self) -> Experiment:
+        """For a comparison on a machine that does not have the run."""
+        code = {key: files for key, files in self.code.items() if key != COMPUTED}
+        return msgspec.structs.replace(self, values=self.values | self.names, code=code)
+
+    def is_certain(self, change: Change, earlier: Experiment) -> bool:
+        """A job may have ended before it imported a file by a computed name."""
+        both = (self, earlier) if change.key == COMPUTED else ()
+        return all(change.code in each.code[COMPUTED] for each in both)
+
+    def is_mended_by(self, change: Change, code: Sources) -> bool:
+        """Whether its job has failed in what `change` concerns. `code` is the next job's."""
+        if self.failed is None:
+            return False
+        variables = code.values or {}
+        parts = [(key, *code.imported.get(key, ()), *variables.get(key, ())) for key in self.failed]
+        return change.key in (*_PENALTIES, COMPUTED) or any(change.code in each for each in parts)
+
     def other_origin(self, earlier: Experiment) -> str:
         """The job file or script of `earlier`, if it is another one and has not just moved."""
         for now, was in ((self.file, earlier.file), (self.script, earlier.script)):
@@ -188,15 +223,9 @@ def history(earlier: Resolved) -> list[Experiment]:
     ConfigError, OSError."""
     run = earlier.run_folder
     code = user_code.stored(run.latest_inputs())
-    found = [Experiment.of(earlier, code, 0)]
-    if (content := read_if_exists(path := run.journal / FILE)) is not None:
-        try:
-            found = msgspec.json.decode(content, type=list[Experiment]) or found
-        except msgspec.DecodeError as e:
-            raise ConfigError(
-                f"{path} is damaged ({e}): remove it, and resume with the keys and the code of "
-                "the last job that trained"
-            ) from e
+    last = Experiment.of(earlier, code, 0)
+    found = _read(run) or [last]
+    found[-1].values = last.values | found[-1].values  # a key may have begun to count since
     if computed := _computed(code):  # they are known only after a job has run
         digests = {path: _digest(code.files[path]) for path in computed}
         found[-1].code[COMPUTED] = digests | found[-1].code.get(COMPUTED, {})
@@ -210,19 +239,28 @@ def write(run: RunFolder, past: list[Experiment], own: Experiment) -> None:
         own.file, own.script = own.file or last.file, own.script or last.script
     if kept:
         longer = msgspec.structs.replace(own, after_step=kept[-1].after_step)
-        if longer == msgspec.structs.replace(kept[-1], execution=own.execution):
+        if longer == msgspec.structs.replace(kept[-1], execution=own.execution, failed=None):
             own, kept = longer, kept[:-1]
     write_atomic(run.journal / FILE, msgspec.json.encode([*kept, own]))
 
 
-def _keys(job: Resolved) -> Iterator[Key]:
-    """Other checks recognize the model and the data by their content, wherever they are."""
-    for key in load_schema().all_keys():
-        is_model = key.section == "model" or key.path == "lora.adapter_path"
-        is_data = DATA_PATH in key.markers and journaling(job.sections.rollout)
-        counts = shapes_learning(key) or key.path in ("job.module", "job.config")
-        if counts and not (is_model or is_data or key.path in job.missing):
-            yield key
+def note_failure(run: RunFolder, failed: list[str] | None) -> None:
+    """Set `failed` for the running job. Raises ConfigError, OSError."""
+    if (found := _read(run)) and found[-1].failed != failed:
+        found[-1].failed = failed
+        write_atomic(run.journal / FILE, msgspec.json.encode(found))
+
+
+def _read(run: RunFolder) -> list[Experiment]:
+    if (content := read_if_exists(path := run.journal / FILE)) is None:
+        return []
+    try:
+        return msgspec.json.decode(content, type=list[Experiment])
+    except msgspec.DecodeError as e:
+        raise ConfigError(
+            f"{path} is damaged ({e}): remove it, and resume with the keys and the code of the "
+            "last job that trained"
+        ) from e
 
 
 def _spellings(job: Resolved, key: Key) -> list[Any]:
@@ -257,6 +295,20 @@ def _places(job: Resolved, path: str) -> list[str]:
     """A path means the same after the run, or all that is around it, has moved."""
     real = os.path.realpath(path)
     return [path, real, f"RUN/{os.path.relpath(real, job.run_folder.path)}"]
+
+
+def _names(value: Any) -> list[str]:
+    """The digests of a value with and without the folders of its paths."""
+
+    def bare(item: Any) -> Any:
+        if isinstance(item, dict):
+            return {name: bare(each) for name, each in item.items()}
+        if isinstance(item, list):
+            return [*map(bare, item)]
+        is_path = isinstance(item, str) and (os.path.isabs(item) or os.path.exists(item))
+        return Path(item).name if is_path else item
+
+    return [_digest(value), _digest(bare(value))]
 
 
 def _installed(spec: PluginSpec) -> bytes:

@@ -10,8 +10,9 @@ from __future__ import annotations
 import json
 import os
 import pickletools
+import shlex
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal, cast
 
@@ -154,7 +155,8 @@ class Resume:
         self._sealed_step = self._journal.last_sealed_step()
         self._order = DiscardOrder.read(resolved)
         self._past = experiment.history(self.earlier)
-        self._own = Experiment.starting(resolved, user_code.read(resolved, code), self.saved_step)
+        self._code = user_code.read(resolved, code)
+        self._own = Experiment.starting(resolved, self._code, self.saved_step)
         self._outdating = self._changes_to_samples() if self._journal.has_groups() else []
         self._new_stage: Stage | None = None  # known once the data has been opened
 
@@ -180,6 +182,21 @@ class Resume:
                 problems += self._data_problems(model)
         if problems := problems or [*self._ownership_problems()][:1]:
             raise ConfigError(problems)
+
+    def check_scores(self, warn: Callable[[str], None]) -> None:
+        """Refuse a complete run whose stored scores the reward no longer gives. This calls the
+        user's code. Raises ConfigError, OSError."""
+        job = self._job
+        if job.get(ALLOW) or not (self._sealed_step and (step := self._final_step())):
+            return
+        from torchtitan_rl_ft.job.rescoring import changed_reward  # slow to import
+
+        if change := changed_reward(job, step, warn):
+            raise ConfigError(
+                f"the run in {job.run_folder.path} is complete, and was trained with another "
+                f"reward: {change}, so something that it reads has changed. {_start_over(job)}. "
+                f"To get that run's result, set {ALLOW}"
+            )
 
     def find_stage(self) -> None:
         """Open the data if it may be that of another stage. `check` does so too."""
@@ -243,15 +260,28 @@ class Resume:
         return max((i for i, each in enumerate(self._past) if each.after_step < step), default=0)
 
     def _differences(self, earlier: Experiment) -> list[Change]:
-        """Without the values that only follow from other keys, or from the host."""
-        chosen = {*self._own.chosen, *earlier.chosen}
         found = self._own.changes(earlier, self._job.run_folder.latest_inputs())
-        return [change for change in found if change.code or change.key in chosen]
+        return self._own.deliberate(found, earlier)
+
+    def _changes_to_reward(self) -> list[Change]:
+        """Against the reward that has trained the checkpoint. Empty if the user has already allowed
+        this one to go on from there, or if the job trains from the initial model again."""
+        trainer, *later = self._past[self._trainer_of(self.saved_step) :]
+
+        def against(earlier: Experiment) -> list[Change]:
+            found = self._differences(earlier)
+            found = [c for c in found if c.is_of_reward and self._own.is_certain(c, earlier)]
+            if earlier is self._past[-1]:
+                return [change for change in found if not earlier.is_mended_by(change, self._code)]
+            return found
+
+        accepted = [*(each for each in later if each.after_step == self.saved_step), trainer]
+        return min(map(against, accepted), key=len) if self.saved_step else []
 
     def _ownership_problems(self) -> Iterator[str]:
         """Why the run's result would not be this job's. The first reason is the strongest."""
         job, saved, last = self._job, self.saved_step, self._past[-1]
-        if not (reached := max(saved, self._sealed_step)):
+        if not (saved or self._sealed_step):
             return
         steps, allowed = job.get("training.steps"), job.get(ALLOW)
         run = f"the run in {job.run_folder.path}"
@@ -267,15 +297,15 @@ class Resume:
                 f"{run} is complete, and was trained without this job's data or weights. {own_run}"
                 f". To train on with them, raise {_length_key(job)}"
             )
-        if steps == saved or (not allowed and self._has_ended()):
-            trained = self._past[self._trainer_of(saved if steps == saved else reached)]
-            changes = self._differences(trained)
+        if final_step := self._final_step():
+            changes = self._differences(self._past[self._trainer_of(final_step)])
             only_reward = all(change.is_of_reward for change in changes)
             if changes and not (allowed and only_reward):
-                evaluate = f"; to only evaluate and export, set {ALLOW}" * only_reward
+                more = f" and set {ALLOW}" * any(change.is_of_reward for change in changes)
+                more += "; to only evaluate and export, set that key alone" * only_reward
                 yield (
                     f"{run} is complete, and was trained without this job's {self._named(changes)}"
-                    f". {own_run}. To train on from its model, raise {_length_key(job)}{evaluate}"
+                    f". {own_run}. To train on from its model, raise {_length_key(job)}{more}"
                 )
         changes, take = self._differences(last), f"To continue that run with this job, set {ALLOW}"
         loads = [change for change in changes if change.key in self._marked(INITIAL_LOAD)]
@@ -300,6 +330,19 @@ class Resume:
                 f"{run} belongs to another command, without this job's {self._named(swept)}. "
                 f"{own_run}. {take}"
             )
+        if changes := self._changes_to_reward():
+            yield (
+                f"{run} was trained up to step {saved} with another reward, without this job's "
+                f"{self._named(changes)}. {_start_over(job)}. To continue from those weights, set "
+                f"{ALLOW}"
+            )
+
+    def _final_step(self) -> int:
+        """The last step of a complete run that the job would return as its result, or else 0."""
+        if self._job.get("training.steps") == self.saved_step:
+            return self.saved_step
+        has_ended = not self._job.get(ALLOW) and self._has_ended()
+        return max(self.saved_step, self._sealed_step) if has_ended else 0
 
     def _has_ended(self) -> bool:
         """Whether the last job ended with all that this one asks for. It may have saved nothing, or
@@ -396,6 +439,11 @@ class Resume:
         values = {"now": self._job.get(key), "was": self.earlier.get(key)}
         found = list(differences(key, values)) or [(key, values)]
         return ", ".join(f"{name} = {of['now']!r} (was {of['was']!r})" for name, of in found)
+
+
+def _start_over(job: Resolved) -> str:
+    command = shlex.join(["torchtitan", "rollback", str(job.run_folder.path), "--to-step", "0"])
+    return f"To start over, change {job.where('job.dump_folder')}, or run `{command}`"
 
 
 def _length_key(job: Resolved) -> str:

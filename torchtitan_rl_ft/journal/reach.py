@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -65,6 +66,12 @@ class Reach:
         files = BatchFiles(self.rows.batch_folder)
         paths = (files.path(BatchRef(*row)) for row in self.rows(query, first, last))
         return [path for path in paths if path.exists()]
+
+    def groups(self, step: int) -> list[tuple[int, dict[str, Any], dict[str, Any]]]:
+        """The id, prompt and metadata of each group in a batch that still has its file."""
+        query = "SELECT id, prompt, meta FROM plan JOIN groups USING (batch_id) WHERE step = ?"
+        rows = self.rows(f"{query} ORDER BY id", step)
+        return [(n, json.loads(prompt), json.loads(meta or "{}")) for n, prompt, meta in rows]
 
     def batch_damage(self, step: int) -> str | None:
         ((batch_id, digest, inline),) = self.rows(stored_run.BATCH_OF_STEP, step)

@@ -468,7 +468,9 @@ class GroupPool:
             reward_log=scored.reward_log,
             started_s=started_s,
             episodes=sums_of(scored.transcripts),
-            meta=scored.outcomes() | self._origin(group_id, partial, trained=True),
+            meta=scored.outcomes()
+            | self._origin(group_id, partial, trained=True)
+            | self._for_rescoring(group_id, scored),
         )
         if not self._finished:
             self._commit_delay = clock.Deadline(COMMIT_DELAY_S)
@@ -509,6 +511,17 @@ class GroupPool:
         """
         origin = origin_of(group_id, partial.episodes, self._config, trained=trained)
         return {ORIGIN: msgspec.to_builtins(origin)} if origin else {}
+
+    def _for_rescoring(self, group_id: int, scored: ScoredGroup) -> dict[str, Any]:
+        """Return the episodes as rewards have seen them, for a few groups that may reach the run's
+        last batch. job/rescoring.py scores them again, and cannot derive them from their tokens.
+        """
+        rl, environment = self._config.rl, self._rollout.environment
+        is_late = len(self._journal.plan) + 1 + rl.max_policy_age >= self._batches.rules.total_steps
+        if not (environment and is_late) or group_id % max(1, rl.groups_per_step // 4):
+            return {}
+        responses = [vars(r) | {"token_ids": list(r.token_ids)} for r in scored.responses]
+        return {"responses": responses, "hosted_rewards": environment.rewards}
 
     def _retry_or_drop(self, group: PromptGroup, error: BaseException) -> None:
         """Suspend a group whose task has crashed, so that the schedule resumes it from the journal.

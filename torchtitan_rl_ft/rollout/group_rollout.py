@@ -42,7 +42,7 @@ from torchtitan_rl_ft.rollout.serving_client import GenerationFailed
 from torchtitan_rl_ft.rollout.set_metrics import set_record
 from torchtitan_rl_ft.rollout.starvation import FLAT_ACCURACY, FLAT_GROUP, NothingToLearn
 from torchtitan_rl_ft.rollout.transcript import Transcript
-from torchtitan_rl_ft.task.plugins.protocols import Prompt, describe_prompt
+from torchtitan_rl_ft.task.plugins.protocols import Prompt, Response, describe_prompt
 from torchtitan_rl_ft.task.plugins.retries import CallsKeepFailing, EvaluationWaits, Retries, Waits
 from torchtitan_rl_ft.task.rewards.filters import FilterFailed
 from torchtitan_rl_ft.task.rewards.overlong import overlong_penalty
@@ -72,7 +72,7 @@ class ScoredGroup:
     episode_of: list[int]
     """For each row, the index of its episode. The lists below have one entry per episode."""
 
-    texts: list[str]
+    responses: list[Response]
     rewards: list[float]
     reward_log: RewardLog
     transcripts: list[Transcript]
@@ -271,7 +271,7 @@ class GroupRollout:
             prompts=[row.prompt_ids or any_prompt for row in rows],
             samples=[row.sample for row in rows],
             episode_of=[i for i, e in enumerate(episodes) for _ in e.rows],
-            texts=[response.text for response in responses],
+            responses=responses,
             rewards=scored.rewards,
             reward_log=reward_log(scored.scores),
             transcripts=transcripts,

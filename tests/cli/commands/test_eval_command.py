@@ -93,13 +93,15 @@ def test_it_shares_no_service_with_the_job(started, tmp_path, capsys):
 
 
 def test_every_key_of_the_task_is_kept_unless_only_training_uses_it():
-    flags = markers.SHAPES_SAMPLES, markers.SHAPES_SCORES, markers.SELECTS_PROMPTS
+    flags = markers.SHAPES_REWARD, markers.SHAPES_SAMPLES
+    flags += markers.SHAPES_SCORES, markers.SELECTS_PROMPTS
     keys = {key for flag in flags for key in load_schema().marked(flag)}
     assert {key for key in keys if not _KEPT.match(key)} == {
         "fault_tolerance.sync_steps",
         *("data.shuffle", "rl.filter", "rl.dynamic_sampling", "rl.loss_norm"),
         *("rl.advantage_norm", "rl.advantage_function", "rl.mask_off_policy_prefix"),
         *("rl.mask_truncated", "rl.overlong_buffer_tokens", "rl.overlong_penalty"),
+        "rl.teacher",
     }
 
 

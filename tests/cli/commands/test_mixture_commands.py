@@ -15,7 +15,7 @@ from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.job import user_code
 from torchtitan_rl_ft.job.experiment import Experiment
-from torchtitan_rl_ft.job.mirror.recipe import Recipe
+from torchtitan_rl_ft.job.mirror.identity import Identity
 from torchtitan_rl_ft.job.preflight import checks
 from torchtitan_rl_ft.job.preflight.inputs import opened
 from torchtitan_rl_ft.job.preflight.rules import unused_keys
@@ -198,19 +198,23 @@ async def test_a_steps_metrics_have_each_set(tmp_path):
 def test_a_move_is_no_change_but_another_reward_is(tmp_path, monkeypatch):
     def seen(*tables):
         resolved = job(*tables)
-        return Experiment.of(resolved, user_code.read(resolved), 0), Recipe.of(resolved)
+        return Experiment.of(resolved, user_code.read(resolved), 0), Identity(resolved)
 
     first, mirrored = seen(MATH, CODE)
     monkeypatch.chdir(shutil.copytree(tmp_path / "task", tmp_path / "moved"))
-    moved, recipe = seen(MATH, CODE)
-    assert not moved.changes(first, None) and not recipe.differences(mirrored)
-    other, recipe = seen(MATH, CODE.replace(":tests", ":pid"))
-    assert [(c.key, c.shapes_samples) for c in other.changes(first, None)] == [("data.sets", True)]
-    assert recipe.differences(mirrored) == ["data.sets"]
+    moved, own = seen(MATH, CODE)
+    assert not moved.changes(first, None) and not own.differences(mirrored.experiment)
+    other, own = seen(MATH, CODE.replace(":tests", ":pid"))
+    found = [(c.key, c.shapes_samples, c.is_of_reward) for c in other.changes(first, None)]
+    assert found == [("data.sets", True, False), ("rl.reward", True, True)]
+    assert own.differences(mirrored.experiment) == [
+        "data.sets",
+        "rl.reward (the reward of the set code)",
+    ]
     write(Path("r.py"), REWARDS + "# edited")
-    edited, recipe = seen(MATH, CODE)
+    edited, own = seen(MATH, CODE)
     assert [c.is_of_reward for c in edited.changes(first, None)] == [True]
-    assert recipe.differences(mirrored) == ["the code of rl.reward"]
+    assert own.differences(mirrored.experiment) == [f"rl.reward ({Path.cwd()}/r.py)"]
 
 
 def test_a_script_passes_rows_and_rewards_as_objects():

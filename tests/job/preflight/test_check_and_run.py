@@ -392,6 +392,8 @@ def test_a_new_teacher_scores_sealed_batches_again_and_both_refuse_another_token
     groups = [{"name": "student"}, {"name": "t", "role": "frozen", "model": "teacher"}]
     job += ["--rl.teacher=t", f"--rollout.groups={json.dumps(groups)}"]
     tokenizer = make_tiny_model("teacher", seed=1) / "tokenizer.json"
+    assert "with another reward" in run(job=job)[0]
+    job.append("--recovery.allow_changes")
     named, said = check(job=job)
     assert named == run(job=job, code=0) == [] and "because of the change of rl.teacher" in said
 

@@ -16,7 +16,7 @@ import torchtitan_rl_ft
 from torchtitan_rl_ft.base.run_folder import INPUTS_ENV
 from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.job import user_code
-from torchtitan_rl_ft.job.mirror.recipe import Recipe
+from torchtitan_rl_ft.job.mirror.identity import Identity
 from torchtitan_rl_ft.job.upgrade.evaluations import leave_note
 from torchtitan_rl_ft.rollout.evaluation.series import series_of
 from torchtitan_rl_ft.task.plugins.nearby import MAX_BYTES, MAX_ENTRIES, MAX_FILES, MAX_FOLDERS
@@ -239,13 +239,13 @@ def test_libraries_are_not_kept():
 def test_a_file_that_was_never_imported_is_no_part_of_the_code(capsys):
     reward = "import importlib\nf = lambda: importlib.import_module('graders.one').V"
     write({"task/reward.py": reward, "task/graders/one.py": OLD, "task/plot.py": OLD})
-    first, recipe = start(), Recipe.of(job())
+    first, mirrored = start(), Identity(job()).experiment
     assert series_of(job(), []) == 0 and worker(first) == "old"
     write({"task/plot.py": "V = 1", "task/new.py": "", HISTORY: "{}"})
     assert user_code.changes(first, user_code.read(job())) == []
     start(earlier=first)
     assert capsys.readouterr().err == "" and HISTORY.read_text() == "{}"
-    assert Recipe.of(job()) == recipe and series_of(job(), []) == 0
+    assert not Identity(job()).differences(mirrored) and series_of(job(), []) == 0
 
     write({"task/graders/one.py": "V = 'new'"})
     assert user_code.changes(first, user_code.read(job())) == [f"{Path.cwd()}/task/graders/one.py"]
@@ -293,7 +293,7 @@ def test_the_search_ends_among_many_folders_and_in_a_loop(monkeypatch):
 
 def test_digests_follow_the_kept_code_until_a_resume(monkeypatch, capsys):
     write(PROJECT)
-    first, recipe = start(), Recipe.of(job())
+    first, mirrored = start(), Identity(job()).experiment
     with monkeypatch.context() as released:  # it knew only the neighbours
         released.setattr(Sources, "digest_of_rest", lambda *_: "")
         assert series_of(job(), []) == 0
@@ -304,8 +304,10 @@ def test_digests_follow_the_kept_code_until_a_resume(monkeypatch, capsys):
     with monkeypatch.context() as running:
         running.setenv(INPUTS_ENV, str(first))
         assert series_of(job(), []) == 0
-    assert Recipe.of(job(), Sources.load(first)) == recipe
-    assert Recipe.of(job()).differences(recipe) == ["the code of rl.reward"]
+    assert Identity(job(), first).experiment == mirrored
+    assert Identity(job()).differences(mirrored) == [
+        f"rl.reward ({Path.cwd()}/task/package/deeper.py)"
+    ]
 
     monkeypatch.setenv(INPUTS_ENV, str(start(earlier=first)))
     assert capsys.readouterr().err.endswith(f"last one: {Path.cwd()}/task/package/deeper.py\n")

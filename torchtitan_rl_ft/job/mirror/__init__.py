@@ -4,7 +4,7 @@ store.py        requests to an fsspec file system, each with a time limit
 progress.py     whether an upload advances
 manifest.py     the stored format
 lineage.py      whether a mirror is this folder's, and which of the two is further on
-recipe.py       whether a job is the same experiment
+identity.py     whether a job is the same experiment
 capture.py      the files of a running job at one moment, without secrets
 claim.py        which job may write
 blocks.py       reads, verifies and sends files

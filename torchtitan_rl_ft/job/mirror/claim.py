@@ -19,9 +19,11 @@ from pathlib import Path
 import msgspec
 
 from torchtitan_rl_ft.base.run_folder import ProcessId
+from torchtitan_rl_ft.base.run_format import from_upgrade
 from torchtitan_rl_ft.config.derived.mirror import KEY
+from torchtitan_rl_ft.job.experiment import Experiment
+from torchtitan_rl_ft.job.mirror.identity import Identity
 from torchtitan_rl_ft.job.mirror.manifest import WRITER, Manifest
-from torchtitan_rl_ft.job.mirror.recipe import Recipe
 from torchtitan_rl_ft.job.mirror.store import MirrorError, MirrorRefused, Store, started
 
 RENEW_S = 10.0
@@ -38,7 +40,7 @@ class Writer(msgspec.Struct):
     host: str = "an unknown host"
     job: str = ""
     folder: str = ""
-    recipe: Recipe = msgspec.field(default_factory=Recipe)
+    experiment: Experiment | None = None
     pid_space: str = ""
     process: ProcessId | None = None
     renewals: int = 0
@@ -49,7 +51,9 @@ class Writer(msgspec.Struct):
         if (data := store.read(WRITER)) is None:
             return None
         try:
-            writer = msgspec.json.decode(data, type=cls)
+            if "recipe" in (stored := msgspec.json.decode(data, type=dict)):
+                stored = from_upgrade("mirror:converted")(stored)
+            writer = msgspec.convert(stored, cls)
         except msgspec.DecodeError:
             return cls()
         return None if writer.is_here and writer.process and not writer.process.alive() else writer
@@ -84,10 +88,12 @@ def _pid_space() -> str:
 class Claim:
     """One job's side. Methods raise MirrorError."""
 
-    def __init__(self, store: Store, folder: Path, recipe: Recipe) -> None:
-        self._store, self.job = store, secrets.token_hex(8)
+    def __init__(self, store: Store, folder: Path, identity: Identity | None) -> None:
+        """A command that does not train has no `identity`."""
+        self._store, self._identity, self.job = store, identity, secrets.token_hex(8)
+        own = identity.experiment if identity else None
         self._me = Writer(
-            socket.gethostname(), self.job, str(folder), recipe, _pid_space(), ProcessId.current()
+            socket.gethostname(), self.job, str(folder), own, _pid_space(), ProcessId.current()
         )
         self._predecessor: str | None = None
         self._seen: Writer | None = None
@@ -103,7 +109,8 @@ class Claim:
         """A job displaces only the writer that it has found at its start, so two jobs do not take
         turns. That writer must be the same experiment, or have ended."""
         if other := self._other():
-            yields = other.has_ended(held) or not other.recipe.differences(self._me.recipe)
+            differs = self._identity and self._identity.differences(other.experiment)
+            yields = other.has_ended(held) or not differs
             if other.job != self._predecessor or not yields:
                 raise self._refusal(other)
         try:

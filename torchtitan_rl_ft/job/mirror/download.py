@@ -34,8 +34,10 @@ from torchtitan_rl_ft.config.markers import COMMAND
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.schema.keys import load_schema
 from torchtitan_rl_ft.config.stored import as_stored
+from torchtitan_rl_ft.job.experiment import Change
 from torchtitan_rl_ft.job.mirror import exports, lasting
 from torchtitan_rl_ft.job.mirror.capture import SCRATCH
+from torchtitan_rl_ft.job.mirror.identity import Identity
 from torchtitan_rl_ft.job.mirror.lineage import Lineage
 from torchtitan_rl_ft.job.mirror.manifest import (
     CHECKPOINTS,
@@ -48,7 +50,6 @@ from torchtitan_rl_ft.job.mirror.manifest import (
     damaged,
     digest,
 )
-from torchtitan_rl_ft.job.mirror.recipe import Recipe
 from torchtitan_rl_ft.job.mirror.store import MirrorRefused, Store
 from torchtitan_rl_ft.job.rollback import applying
 from torchtitan_rl_ft.job.rollback.copying import logs_of, self_contained
@@ -239,8 +240,8 @@ class Download:
             if HIDDEN in str(values.get(key.section, {}).get(key.name))
             and HIDDEN not in str(self._job.get(key.path))
         ]
-        ours, theirs = Recipe.of(self._job).hashes if hidden else {}, self._held.recipe.hashes
-        return [path for path in hidden if ours.get(path) == theirs.get(path)]
+        changes = Identity(self._job).changes(self._held.experiment) if hidden else []
+        return [path for path in hidden if Change(path) not in changes]
 
     def _install(self) -> None:
         run, new = self._run, self._new

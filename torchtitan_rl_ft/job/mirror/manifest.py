@@ -18,10 +18,11 @@ from typing import Annotated
 import msgspec
 from xxhash import xxh3_128_hexdigest
 
-from torchtitan_rl_ft.job.mirror.recipe import Recipe
+from torchtitan_rl_ft.base.run_format import from_upgrade
+from torchtitan_rl_ft.job.experiment import Experiment
 from torchtitan_rl_ft.job.mirror.store import MirrorError, MirrorRefused, Store
 
-FORMAT = 1
+FORMAT = 2
 BLOCK_BYTES = 8 << 20
 BLOCKS, WRITER = "blocks", "mirror-writer.json"
 CHECKPOINTS = "checkpoint"
@@ -75,7 +76,7 @@ class Manifest(msgspec.Struct, kw_only=True):
     host: str
     folder: str
     writer: str = ""
-    recipe: Recipe
+    experiment: Experiment
     ending: Ending | None = None
     """How the job has ended. Its last event follows its last upload."""
 
@@ -172,12 +173,15 @@ class Manifests:
             raise Changed(url)
         if not name.endswith(f"-{digest(data)}.json"):
             raise ValueError("its checksum differs")
-        if (found := msgspec.json.decode(data, type=dict).get("format")) != FORMAT:
+        stored = msgspec.json.decode(data, type=dict)
+        if (found := stored.get("format")) == 1:
+            stored = from_upgrade("mirror:converted")(stored)
+        elif found != FORMAT:
             raise MirrorRefused(
                 f"the mirror {url} has format {found!r}, and this version reads {FORMAT}: use the "
                 "version that wrote it"
             )
-        return msgspec.json.decode(data, type=Manifest)
+        return msgspec.convert(stored, Manifest)
 
 
 def damaged(store: Store, problems: list[str], lasting: str = "") -> MirrorRefused:

@@ -16,11 +16,11 @@ from torchtitan_rl_ft.job import run_lock
 from torchtitan_rl_ft.job.mirror.capture import position
 from torchtitan_rl_ft.job.mirror.claim import Writer
 from torchtitan_rl_ft.job.mirror.download import Download, newest_whole
+from torchtitan_rl_ft.job.mirror.identity import Identity
 from torchtitan_rl_ft.job.mirror.lineage import Lineage, another_run, is_ahead
 from torchtitan_rl_ft.job.mirror.manifest import (
     Manifest,
 )
-from torchtitan_rl_ft.job.mirror.recipe import Recipe
 from torchtitan_rl_ft.job.mirror.store import MirrorRefused, Store
 from torchtitan_rl_ft.journal.errors import JournalError
 
@@ -46,7 +46,7 @@ def continues_from(job: Resolved, held: Manifest) -> bool:
         )
     if (first := RunFolder(held.folder)).path == run.path:
         return True
-    if not _is_of(run, held) and (keys := held.recipe.differences(Recipe.of(job))):
+    if not _is_of(run, held) and (keys := Identity(job).differences(held.experiment)):
         raise ConfigError(
             f"the mirror {url} holds another run ({held.folder} on {held.host}, at step "
             f"{held.step}), which differs in {', '.join(keys)}: name another {KEY}. To continue "
@@ -74,7 +74,7 @@ def require_no_rival(job: Resolved, store: Store, held: Manifest | None) -> None
     may, because it replaces a lost machine. Raises ConfigError, MirrorError."""
     if (writer := Writer.of(store)) is None or writer.has_ended(held):
         return
-    keys = writer.recipe.differences(Recipe.of(job))
+    keys = Identity(job).differences(writer.experiment)
     if held and (own := Lineage.of(job.run_folder)) and len(own.rollbacks) > len(held.rollbacks):
         keys = [*keys, "a rollback"]
     is_twin = not held and writer.is_here and writer.folder != str(job.run_folder.path)
@@ -94,7 +94,7 @@ def restore(job: Resolved) -> None:
     def download(held: Manifest) -> None:
         if continues_from(job, held):
             require_no_rival(job, store, held)
-            changes = held.recipe.differences(Recipe.of(job))
+            changes = Identity(job).differences(held.experiment)
             if changes:
                 say(f"this job differs from the mirror's last one in {', '.join(changes)}")
             Download(store, held, job).run(lasts=bool(changes and held.step))

@@ -23,16 +23,15 @@ from torchtitan_rl_ft.job.mirror import exports, lasting
 from torchtitan_rl_ft.job.mirror.blocks import Blocks
 from torchtitan_rl_ft.job.mirror.capture import Capture, Source, captured, held_open, position
 from torchtitan_rl_ft.job.mirror.claim import Claim
+from torchtitan_rl_ft.job.mirror.identity import Identity
 from torchtitan_rl_ft.job.mirror.lineage import Lineage, is_ahead
 from torchtitan_rl_ft.job.mirror.manifest import Ending, Entry, Manifest, Manifests, block_name
-from torchtitan_rl_ft.job.mirror.recipe import Recipe
 from torchtitan_rl_ft.job.mirror.store import MirrorError, MirrorRefused, Store
 from torchtitan_rl_ft.job.rollback.target import loadable_checkpoints
 from torchtitan_rl_ft.journal.protocol import CheckpointRef
 from torchtitan_rl_ft.journal.reach import Reach
 from torchtitan_rl_ft.journal.read_only import read_journal
 from torchtitan_rl_ft.reports.redaction import Redactor
-from torchtitan_rl_ft.task.plugins.sources import Sources
 
 REMOVED_AT_ONCE = 256
 
@@ -41,11 +40,10 @@ class Uploader:
     """For the holder of the run folder's lock. Methods raise JournalError and OSError."""
 
     def __init__(self, job: Resolved, redactor: Redactor, *, trains: bool = True) -> None:
-        """Unless the caller `trains`, the mirror keeps its recipe."""
+        """Unless the caller `trains`, the mirror keeps its experiment."""
         self._job, self._redactor, self.store = job, redactor, Store(job.get(KEY))
-        inputs = job.run_folder.latest_inputs()
-        self._recipe = Recipe.of(job, Sources.load(inputs)) if trains else None
-        self.claim = Claim(self.store, job.run_folder.path, self._recipe or Recipe())
+        self._identity, self._trains = Identity(job, job.run_folder.latest_inputs()), trains
+        self.claim = Claim(self.store, job.run_folder.path, self._identity if trains else None)
         self._blocks, self._lasting = Blocks(self.store), lasting.Lasting(self.store)
         self._unfinished = False
         self.held: Manifest | None = None
@@ -85,7 +83,7 @@ class Uploader:
                 host=socket.gethostname(),
                 folder=own.folder,
                 writer=self.claim.job,
-                recipe=self._recipe or (held.recipe if held else Recipe.of(self._job)),
+                experiment=(held if held and not self._trains else self._identity).experiment,
                 files=self._blocks.send(capture.sources),
             )
             if held:
@@ -152,7 +150,8 @@ class Uploader:
             sent = {c.step: c for c in filter(is_valid, map(lasting.Checkpoint.of, found.intact))}
             local = {c.step: c for c in loadable_checkpoints(self._job, reach, blocks.damaged)}
             wanted = lasting.chosen(self._job, reach, {*steps, *sent, *local})
-            forks = (old.step for old in found.intact if old.recipe.differences(held.recipe))
+            others = (old for old in found.intact if old.experiment != held.experiment)
+            forks = (old.step for old in others if self._identity.differences(old.experiment))
             wanted = {*wanted, *filter(reach.keeps_position, forks)} - steps
         self._remove(invalid)
         for name in invalid:

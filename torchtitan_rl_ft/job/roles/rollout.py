@@ -36,6 +36,7 @@ from torchtitan_rl_ft.config.derived.retention import limited_by_disk
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.planning import concurrency
 from torchtitan_rl_ft.config.planning.job_plan import JobPlan
+from torchtitan_rl_ft.job import failed_code
 from torchtitan_rl_ft.job.preflight.rules.evaluation import require_context
 from torchtitan_rl_ft.job.rollout_failures import (
     end_job_if_deterministic,
@@ -155,13 +156,14 @@ async def _run(resolved: Resolved, folder: RunFolder, events: EventLog) -> int:
     async with contextlib.AsyncExitStack() as stack:
         plugged, request = None, EvalRequest.of(resolved)
         if plan.generates:
-            plugged = await _load_plugins(
-                resolved,
-                codec,
-                events,
-                stack,
-                step=lambda: request.step if request else journal.tip.step,
-            )
+            with failed_code.noting(resolved):
+                plugged = await _load_plugins(
+                    resolved,
+                    codec,
+                    events,
+                    stack,
+                    step=lambda: request.step if request else journal.tip.step,
+                )
         journal = stack.enter_context(
             pause.patiently(folder.journal, lambda: _journal(resolved, events))
         )
@@ -212,7 +214,8 @@ async def _run(resolved: Resolved, folder: RunFolder, events: EventLog) -> int:
         if profiles is not None:
             profiles.begin(ledger.changed)
             stack.callback(profiles.cancel)
-        await _drive(driver, ledger, folder)
+        with failed_code.noting(resolved):
+            await _drive(driver, ledger, folder)
         if profiles is not None:
             await profiles.finish(sections.rollout.cleanup_timeout)
         await _linger(ledger, resolved)

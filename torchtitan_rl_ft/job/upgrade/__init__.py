@@ -14,6 +14,7 @@ get the same result in memory, through `run_format.from_upgrade`.
     evaluations.py       the series of evaluations
     records.py           the plug-in history, memory savings and the W&B id
     journal.py           a journal of format 2, when it is opened
+    mirror.py            a mirror's manifests and claims of format 1, when they are read
     events.py            events, when they are read
 
 These readers serve stored runs for as long as they last:

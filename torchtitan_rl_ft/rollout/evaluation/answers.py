@@ -120,7 +120,7 @@ async def _fill(
     for i, sample in zip(group.episode_of, group.samples, strict=True):
         answers[i].tokens += sample.sampled_tokens
     for i, answer in enumerate(answers):
-        answer.response, answer.log = group.texts[i], group.sample_logs[i]
+        answer.response, answer.log = group.responses[i].text, group.sample_logs[i]
         answer.truncated = group.samples[group.episode_of.index(i)].finish_reason == "length"
         if math.isfinite(group.rewards[i]):
             answer.reward = group.rewards[i]

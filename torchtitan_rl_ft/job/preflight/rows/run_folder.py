@@ -18,7 +18,7 @@ from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.job import resuming, run_lock, setup
 from torchtitan_rl_ft.job.mirror.store import MirrorError
-from torchtitan_rl_ft.job.preflight.findings import Finding, fact, refusal, warning
+from torchtitan_rl_ft.job.preflight.findings import Finding, fact, refusal, warning, warnings_of
 from torchtitan_rl_ft.job.preflight.start import Start
 from torchtitan_rl_ft.job.session import Session
 from torchtitan_rl_ft.job.transport import KEY as TRANSPORT
@@ -85,7 +85,8 @@ def resume(start: Start) -> Iterator[Finding]:
         return
     if start.is_real:
         with _naming_mirror(job):
-            resuming.Resume(job, start.code).check()
+            (found := resuming.Resume(job, start.code)).check()
+            yield from warnings_of(found.check_scores)
         return
     if job.get(TRANSPORT) == "auto":  # the run has stored what that became, which is no change
         job = job.with_choice(TRANSPORT, resuming.earlier_job(job).get(TRANSPORT), "as before")
@@ -101,6 +102,9 @@ def resume(start: Start) -> Iterator[Finding]:
             if not source.exists():
                 source = preview_folder(job, Path(scratch), required=True)
             found.check(source, data="never" if start.quick else "always")
+        if not start.quick:
+            with _naming_mirror(job):
+                yield from warnings_of(found.check_scores)
     yield fact(f"`torchtitan run` would resume {found.position()}")
     yield from (fact(f"it would resume with {change}") for change in found.changes())
     yield from map(fact, found.consequences())

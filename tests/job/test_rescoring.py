@@ -1,0 +1,132 @@
+"""A complete run is no result for a reward that scores its responses otherwise."""
+
+import asyncio
+import json
+import os
+from pathlib import Path
+
+import pytest
+from episode_hosts import EpisodeJob
+from upgrade import harness
+from upgrade.releases import SEVENTH
+
+from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.config.resolve import resolve
+from torchtitan_rl_ft.job.rescoring import changed_reward
+from torchtitan_rl_ft.job.resuming import Resume
+
+REWARD = """
+import functools, os, random
+
+cached = functools.cache(lambda key: random.random())
+
+def colour(completion_ids, image, mask, trainer_state, **_):
+    with open("calls", "a") as calls:
+        calls.write(".")
+    reds = [a.getpixel((0, 0))[0] + b.getpixel((0, 0))[0] for a, b in zip(image, mask)]
+    step = trainer_state.global_step
+    return [10 + (ids[0] + red) % 8 / 16 + ({colour}) for ids, red in zip(completion_ids, reds)]
+
+def Width(completions, image, **_):
+    return [each.width / 128 + ({width}) for each in image]
+"""
+
+
+@pytest.fixture
+def check(tmp_path, monkeypatch):
+    """Returns the warnings for a job whose reward adds something to what has scored the run."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+    harness.unpack(tmp_path, SEVENTH)
+
+    def check(*keys, colour="0", width="0"):
+        Path("own.py").write_text(REWARD.format(colour=colour, width=width))
+        usual = "--data.path=rows.jsonl", "--rl.reward=own.py:colour,own.py:Width"
+        job = resolve(["--job.config_file=job.toml", *usual, "--training.steps=4", *keys])
+        Resume(job).check_scores((warnings := []).append)
+        return warnings
+
+    return check
+
+
+def test_a_variable_that_the_reward_reads_is_a_part_of_it(check, monkeypatch):
+    reads = {"width": "float(os.environ['SHIFT'])"}
+    monkeypatch.setenv("SHIFT", "0")
+    assert check(**reads) == [] and os.path.getsize("calls") == 4  # each group once
+    monkeypatch.setenv("SHIFT", "1")
+    with pytest.raises(ConfigError, match="Width now gives 1.* instead of 0.*--to-step 0.*allow_"):
+        check(**reads)
+    os.remove("calls")
+    assert check("--recovery.allow_changes", **reads) == check("--training.steps=5", **reads) == []
+    assert not os.path.exists("calls")
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(
+    "noise",
+    [
+        "random.random()",
+        "cached(ids[0])",
+        "1e-4",  # other hardware
+        "step != 0",  # a schedule
+        "os.path.getsize('calls') < 20",  # the same for four rounds
+    ],
+)
+def test_noise_is_no_change(check, noise):
+    assert check(colour=noise) == []
+
+
+@pytest.mark.extended
+def test_a_rare_difference_must_last_longer(check):
+    once = "os.path.getsize('calls') % 4 == 1 and os.path.getsize('calls') < 200"
+    assert check(colour=once) == []
+    with pytest.raises(ConfigError, match="colour now gives"):
+        check(colour="os.path.getsize('calls') % 4 == 1")
+
+
+@pytest.mark.extended
+def test_a_noisy_function_hides_no_change_of_another(check):
+    with pytest.raises(ConfigError, match="Width now gives"):
+        check(colour="random.random()", width="1")
+
+
+@pytest.mark.extended
+def test_an_outage_does_not_withhold_the_result(check):
+    (warning,) = check(width="open('absent')")
+    assert "cannot check" in warning and "FileNotFoundError" in warning
+
+
+OF_EPISODES = """
+import os
+from torchtitan_rl_ft import Judge, JudgeError
+
+def score(prompt, response):
+    if os.environ["SHIFT"] == "ask":
+        try:
+            return len(Judge("judge").ask("Is it right?"))
+        except JudgeError:
+            return 0
+    seen = response.text, response.messages, response.transcript, list(response.token_ids)
+    return len(repr(seen)) + float(os.environ["SHIFT"])
+
+def hosted(environments, **_):
+    return [1.0] * len(environments)
+"""
+
+
+@pytest.mark.extended
+def test_episodes_are_scored_again_without_their_environment(tmp_path, monkeypatch):
+    monkeypatch.setenv("SHIFT", "0")
+    (own := tmp_path / "own.py").write_text(OF_EPISODES)
+    episodes = EpisodeJob(tmp_path, rl__reward=[f"{own}:score", f"{own}:hosted"])
+    asyncio.run(episodes.batch())
+    job = resolve([f"--job.config_file={tmp_path}/job.toml"])
+    assert changed_reward(job, 1, pytest.fail) == ""
+    monkeypatch.setenv("SHIFT", "1")
+    assert changed_reward(job, 1, pytest.fail).startswith("score now gives")
+    monkeypatch.setenv("SHIFT", "ask")  # without engines, a judge gives no verdict
+    groups = [{"name": "own"}, {"name": "judge", "role": "frozen", "model": f"{tmp_path}/model"}]
+    job = resolve(
+        [f"--job.config_file={tmp_path}/job.toml", f"--rollout.groups={json.dumps(groups)}"]
+    )
+    assert changed_reward(job, 1, pytest.fail) == ""
