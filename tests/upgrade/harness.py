@@ -207,18 +207,6 @@ class Workspace:
             (job,) = (c for c in job.children() if "torchtitan_rl_ft.cli.api.child" in c.cmdline())
         return job
 
-    def has_usable_objects(self):
-        """Whether the release stored a script's objects, with this minor version of Python."""
-        index = self.run / "inputs/job-1/objects/index.json"
-        tag = sys.implementation.cache_tag
-        return index.exists() and json.loads(index.read_text())["python"] == tag
-
-    def let_claim_expire(self):
-        """Under another Python a script is another experiment, whose uploads would wait two minutes
-        for the killed job's claim on the mirror."""
-        if self.release.script and not self.has_usable_objects():
-            (self.path / "mirror/mirror-writer.json").unlink()
-
     def wait_for(self, condition):
         """Poll `condition` while the job runs."""
         deadline = time.monotonic() + TIMEOUT_S

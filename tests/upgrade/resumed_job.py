@@ -15,18 +15,8 @@ class Resumed:
 
 
 def resume(workspace):
-    """Resume, lose two roles, stop at SIGTERM, then finish with the session that was kept.
-
-    A script's run first resumes without the script if it can, and at the end with it."""
-    script = workspace.path / workspace.release.script
-    needs_script = (workspace.run / "script_settings.json").exists()
-    is_scriptless = workspace.has_usable_objects() and not needs_script
-    workspace.let_claim_expire()
-    if is_scriptless:
-        script.rename(script.with_suffix(".away"))
-        workspace.start("run", "--run-folder", "run")
-    else:
-        workspace.start_job()
+    """Resume, lose two roles, stop at SIGTERM, then finish with the session that was kept."""
+    workspace.start_job()
     workspace.wait_for(
         lambda: workspace.step() > 8 and workspace.metrics()[-1]["participants"] == 2
     )
@@ -37,8 +27,6 @@ def resume(workspace):
     workspace.supervisor().terminate()  # a script has no handler, and would not wait for the save
     stopped = workspace.exit_code()
 
-    if is_scriptless:
-        script.with_suffix(".away").rename(script)
     steps = workspace.step() + 2
     changes = ("--fault_tolerance.replica_groups", 1, "--checkpoint.interval", 1)
     workspace.start_job("--training.steps", steps, *changes)

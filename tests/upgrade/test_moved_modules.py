@@ -9,7 +9,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from torchtitan_rl_ft import Judge, Prompt
+from torchtitan_rl_ft import Judge, Prompt, cli
 from torchtitan_rl_ft.cli.api.contents import Contents
 from torchtitan_rl_ft.config.derived.plugin_spec import PluginSpec
 from torchtitan_rl_ft.config.resolve import resolve
@@ -49,7 +49,7 @@ def test_a_built_in_reward_keeps_its_digest(reward, module):
 
 
 def test_a_scripts_object_names_our_types_as_it_did():
-    found = Contents("reward", [Prompt, Judge])
+    found = Contents("reward", [Prompt, Judge], bytecode=True)
     assert found.modules == {"torchtitan_rl_ft.plugins.protocols", "torchtitan_rl_ft.rewards.judge"}
     assert found.digest == "dc95165d21a3298f3dccaaec9e7e151b"  # computed by 0.5.0
 
@@ -77,3 +77,10 @@ def test_a_plug_in_keeps_the_imports_that_the_manual_taught(tmp_path):
     (tmp_path / "own.py").write_text(OLD_IMPORTS)
     program = f"from {loading.__name__} import find; assert find('rl.reward', 'own.py:found')()"
     subprocess.run([sys.executable, "-c", program], cwd=tmp_path, check=True)
+
+
+def test_a_new_run_may_not_have_those_imports(tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "own.py").write_text(OLD_IMPORTS)
+    assert cli.main(["preview", "rl_ft_debug.toml", "--rl.reward=own.py:found"]) == 2
+    assert "own.py imports torchtitan_rl_ft.environments.protocol" in capsys.readouterr().err

@@ -205,19 +205,6 @@ class TestAgentJob(ResumedDataJob):
 
 
 class ResumedScriptJob(ResumedDataJob):
-    @pytest.fixture(scope="class")
-    @classmethod
-    def has_same_python(cls, tmp_path_factory):
-        """Under another minor version, the script's functions count as edited."""
-        fresh = Workspace(tmp_path_factory.mktemp("fresh"), cls.release)
-        return fresh.restore().has_usable_objects()
-
-    @pytest.fixture(scope="class")
-    @classmethod
-    def sealed(cls, sealed, has_same_python):
-        """After an edit of the reward, the batches beyond the checkpoint are generated again."""
-        return sealed if has_same_python else sealed[:4]
-
     def test_a_row_keeps_its_text_and_the_tokens_of_its_images(self, workspace, job):
         samples = samples_of(workspace, job)
         released, later = samples[: 16 * self.release.sealed], samples[16 * self.release.sealed :]
@@ -226,20 +213,14 @@ class ResumedScriptJob(ResumedDataJob):
             assert (sample.prompt["text"], sample.prompt_ids) == prompts[sample.prompt["index"]]
         assert max(row["logprob_diff/mean"] for row in workspace.metrics()) < 1e-3
 
-    def test_the_stored_objects_and_then_the_script_give_the_same_rewards(self, workspace, job):
+    def test_the_script_gives_the_same_rewards(self, workspace, job):
         for step in range(1, job.steps + 1):
             assert_rewards_are_the_scripts(self.release, dump_of(workspace, step))
         assert workspace.json("report", "run", "--ledger")["dropped"] == {}
 
-    def test_the_unchanged_script_is_no_edit(self, workspace, job, has_same_python):
-        log = (workspace.path / "job.log").read_text()
-        assert ("other code than" not in log) == has_same_python
-        assert (workspace.metrics()[-1]["eval/series"] == 0) == has_same_python
-
-    def test_evaluations_and_the_best_export_continue(self, workspace, job, has_same_python):
-        if not has_same_python:
-            pytest.skip("another minor version of Python starts a new series")
-        super().test_evaluations_and_the_best_export_continue(workspace, job)
+    def test_the_unchanged_script_is_no_edit(self, workspace, job):
+        assert "other code than" not in (workspace.path / "job.log").read_text()
+        assert workspace.metrics()[-1]["eval/series"] == 0
 
     def test_the_responses_of_the_release_stay_beside_the_new_ones(self, workspace, job, tmp_path):
         released = Workspace(tmp_path, self.release).restore()
@@ -280,28 +261,33 @@ class TestForkedScriptJob(ResumedScriptJob):
 
 def test_the_script_resumes_its_killed_run_with_its_settings(tmp_path):
     with Workspace(tmp_path, SIXTH).restore() as workspace:
-        has_same_python = workspace.has_usable_objects()
         # The release's note of a final export, as if an earlier job had completed the run.
         note = {"attempt": "ca239173f4baed1e", "step": 4, "reason": "9c743c305b0dfed2"}
         (workspace.run / ".final_export.json").write_text(json.dumps(note) + "\n")
-        workspace.let_claim_expire()
         workspace.start_job("--training.steps", 7)
         assert workspace.exit_code() == 0, workspace.log()
     for step in range(1, 8):
         assert_rewards_are_the_scripts(SIXTH, dump_of(workspace, step))
     ledger = workspace.json("report", "run", "--ledger")
     assert (ledger["ok"], ledger["problems"], ledger["dropped"]) == (True, [], {})
-    assert (workspace.metrics()[-1]["eval/series"] == 0) == has_same_python
+    assert workspace.metrics()[-1]["eval/series"] == 0
     assert exported_step(workspace, "export") == 7
 
 
 @pytest.mark.parametrize("release", [FIFTH, SIXTH], ids=str)
-def test_eval_repeats_the_last_evaluation_of_a_scripts_run(tmp_path, release):
+def test_the_script_repeats_the_last_evaluation_of_its_run(tmp_path, release):
     killed = Workspace(tmp_path, release).restore()
-    if not killed.has_usable_objects():
-        pytest.skip("the script's objects need its minor version of Python")
-    (tmp_path / release.script).unlink()
-    scored = killed.json("eval", "run", "--samples", "1")
+    refused = killed.command("eval", "run", "--samples", "1")
+    assert refused.returncode == 2 and "script again" in refused.stderr, refused.stderr
+    script, call = tmp_path / release.script, 'torchtitan_rl_ft.run("job.toml", keys | objects)'
+    evaluate = call.replace("run(", "evaluate(")[:-1] + ', step=4, split="held-out", samples=1)'
+    script.write_text(
+        script.read_text().replace(f"{call}.exit_code", f"print(json.dumps({evaluate}))")
+    )
+    with killed:
+        killed.start_job()
+        assert killed.exit_code() == 0, killed.log()
+    scored = json.loads((tmp_path / "job.log").read_text().splitlines()[-1])
     stored = json.loads((killed.run / "eval/step-4.json").read_text())
     assert (scored["step"], scored["prompts"]) == (4, stored["prompts"])
     for name in scores(release, row=0, first_token=0).keys() - {"colour"}:  # which reads the reply

@@ -58,8 +58,6 @@ def test_the_unchanged_script_continues_its_run_at_another_path(
     tmp_path, tmp_path_factory, release
 ):
     lost = Workspace(tmp_path_factory.mktemp("lost"), release).restore()
-    if not lost.has_usable_objects():
-        pytest.skip("under another minor version of Python, the script is another experiment")
     with Workspace(tmp_path, release) as workspace:
         released = manifest_of(mirror := unpack_mirror(tmp_path, release))
         workspace.start_job("--training.steps", 5)
@@ -76,7 +74,9 @@ def test_the_settings_of_a_script_are_not_lost_with_its_machine(tmp_path):
         unpack_mirror(tmp_path, SIXTH)
         workspace.output("download", "mirror", "run")
         workspace.start("run", "--run-folder", "run", "--rl.reward", "grading:bonus")
-        assert workspace.exit_code() == 2 and "had settings" in workspace.log(), workspace.log()
+        assert workspace.exit_code() == 2 and "Run the script again" in workspace.log(), (
+            workspace.log()
+        )
 
 
 def test_an_edited_reward_may_continue_a_mirror_that_records_no_code(workspace):

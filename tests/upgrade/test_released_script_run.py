@@ -22,16 +22,38 @@ from .in_process import InProcessWorkspace
 from .releases import FIFTH, SEVENTH, SIXTH
 from .script_run import assert_rewards_are_the_scripts, row_of, scores
 
-CALL_THE_OBJECTS = """
-import json, types, numpy
-from PIL import Image
-from torchtitan_rl_ft.task.plugins.objects import find
+# Runs a release's script up to its job, and prints what a resume finds changed.
+FIND_CHANGES = """
+import json, os, runpy, sys
+from torchtitan_rl_ft.cli import dispatch
+from torchtitan_rl_ft.cli.api import job_process
+from torchtitan_rl_ft.job import experiment, inputs, resuming, user_code
+from torchtitan_rl_ft.task.plugins import objects
 
-row = {name: [Image.open(f"pictures/{name}-3.png")] for name in ("image", "mask")}
-row |= {"completions": ["a"], "completion_ids": [[5]], "answer": ["37"]}
-found = {name: find("a test", name)(**row)[0] for name in ("colour", "Width")}
-found["lambda"] = find("a test", "lambda")(numpy.array([2.0, 5.0])).tolist()
-found["loss"] = find("a test", "loss")(types.SimpleNamespace(ratio=2, advantage=3))
+def find_changes(file, values, modules, folder, *_):
+    os.environ.update(job_process._environment([], False), **{objects.SCRIPT_ENV: folder})
+    job = dispatch.job_of(file, values)
+    run, past = job.run_folder, experiment.history(resuming.earlier_job(job))[-1]
+    for number in (2, 3):  # the second job has only the first one's note
+        code, earlier = user_code.read(job), run.latest_inputs()
+        changes = experiment.Experiment.starting(job, code, 4).changes(past, earlier)
+        found.append(sorted({change.code for change in changes if change.code}))
+        if found[-1]:
+            break
+        (folder := run.inputs / f"job-{number}").mkdir()
+        objects.keep(folder), user_code.keep(job, code, folder, earlier)
+        assert user_code.stored(folder).settings == user_code.stored(earlier).settings
+    raise SystemExit
+
+job_process.run_to_end, found, before = find_changes, [], dict(os.environ)
+script = open("train.py").read()
+for old, new in json.loads(sys.argv.pop()):
+    os.environ.clear(), os.environ.update(before), sys.modules.pop("grading", None)
+    open("train.py", "w").write(script.replace(old, new))
+    try:
+        runpy.run_path("train.py", run_name="__main__")
+    except SystemExit:
+        pass
 print(json.dumps(found))
 """
 SEEN = {FIFTH: ("image", "mask"), SIXTH: ("image",), SEVENTH: ("image",)}
@@ -97,15 +119,13 @@ def test_the_kept_code_and_rows(killed, monkeypatch):
     assert [data[i].answer for i in range(len(data))] == [row["answer"] for row in rows]
 
 
-@pytest.mark.parametrize("killed", [FIFTH], indirect=True, ids=str)
-def test_the_stored_objects_compute_what_the_script_did(killed):
-    if not killed.has_usable_objects():
-        pytest.skip("the script's objects need its minor version of Python")
-    (killed.path / "train.py").unlink()
-    env = killed.env | {INPUTS_ENV: str(killed.run / "inputs/job-1")}
-    command = [sys.executable, "-c", CALL_THE_OBJECTS]
-    found = json.loads(subprocess.check_output(command, env=env, cwd=killed.path))
-    assert found == scores(FIFTH, row=3, first_token=5) | {"lambda": [0, 3], "loss": -6}
+def test_only_an_edit_of_the_script_counts_as_a_change(killed):
+    """Two of the runs are of Python 3.11."""
+    edits = [("WEIGHT = 0.5", "WEIGHT = 0.25"), ("each.width /", "each.height /")]
+    edits.append(("import json", "import json  # a comment\n\nUNUSED = 1"))
+    command = [sys.executable, "-c", FIND_CHANGES, json.dumps(edits)]
+    found = json.loads(subprocess.check_output(command, env=killed.env, cwd=killed.path))
+    assert found == [["__main__:colour"], ["__main__:Width"], [], []]
 
 
 @pytest.mark.parametrize("step", [2, 4])

@@ -325,7 +325,7 @@ def test_every_stored_key_exists_or_is_listed_as_deleted(killed):
             "torchtitan_rl_ft.job.upgrade.math_problems:MathProblems?path=a",
         ),
         (f"{MATH}:MathRewards", f"{MATH}:MathRewards"),
-        ("torchtitan_rl_ft.plugins.places:Absent", "torchtitan_rl_ft.job.upgrade.places:Absent"),
+        ("torchtitan_rl_ft.rewards.judge:Judge", "torchtitan_rl_ft.task.rewards.judge:Judge"),
         ("reward.py:score?a=1", "reward.py:score?a=1"),
     ],
 )

@@ -186,11 +186,9 @@ def _checked(resolved: Resolved, role: str | None, said: StartWarnings) -> Start
     from torchtitan_rl_ft.job.preflight import table
     from torchtitan_rl_ft.job.preflight.devices import settle_device
     from torchtitan_rl_ft.job.preflight.start import Command, Start
-    from torchtitan_rl_ft.job.upgrade.script_settings import use_objects_of
 
     command = Command.RUN if role is None else Command.ROLE
     start = Start(resolved, command, role, extra_rules=[_chaos_problems], warnings=said)
-    use_objects_of(resolved.run_folder)
     start.code = None if role else user_code.read(resolved)
     table.require(start)
     if role is not None:

@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import threading
 from collections.abc import Collection, Generator
 from pathlib import Path
 
 from torchtitan_rl_ft.base.host.stderr import say
+from torchtitan_rl_ft.base.run_folder import job_inputs
 from torchtitan_rl_ft.config.derived.plugin_spec import PluginSpec, reward_specs, split_library
 from torchtitan_rl_ft.config.errors import listed
 from torchtitan_rl_ft.config.loading.file_paths import marked_values
 from torchtitan_rl_ft.config.markers import PLUGIN
 from torchtitan_rl_ft.config.resolve import Resolved
-from torchtitan_rl_ft.task.plugins import history, kept_code, script_mark
+from torchtitan_rl_ft.task.plugins import history, kept_code, objects, script_mark
 from torchtitan_rl_ft.task.plugins.sources import Sources, written_mark
 
 LOOK_EVERY_S = 30.0
@@ -56,6 +58,8 @@ def read(job: Resolved, code: Sources | None = None) -> Sources:
     for found in (*with_libraries(job).values(), [registry]):
         for spec in found:
             code.add(spec)
+    if os.getenv(objects.SCRIPT_ENV) and not job_inputs() and objects.index():
+        code.use_aliases(script_mark.aliases(job.run_folder))
     return code
 
 

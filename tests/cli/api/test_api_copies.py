@@ -20,7 +20,7 @@ def send(job, file=None):
     resolved = calling._job(file, given.values)
     with given.objects.served(resolved) as (folder, _):
         shutil.rmtree("stored", ignore_errors=True)
-        shutil.copytree(folder, "stored", ignore=lambda *_: ["forks.socket"])
+        shutil.copytree(folder, "stored", ignore=lambda *_: ["forks.socket", "rewards.socket"])
     specs = [f"{s.location}:{s.name}" for s in user_code.specs(resolved)]
     with open("specs.json", "w") as out:
         json.dump([spec for spec in specs if not spec.startswith("torchtitan")], out)
@@ -40,7 +40,7 @@ def project(tmp_path):
 
 def results(project, program=ROLE, **env):
     """What each plug-in returns, in a process without the script's arguments and variables."""
-    env[objects.EARLIER_ENV] = str(project.folder / "stored")
+    env[objects.SCRIPT_ENV] = str(project.folder / "stored")
     return json.loads(project.python("-c", program, **env))
 
 

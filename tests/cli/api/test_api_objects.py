@@ -3,11 +3,13 @@
 import contextlib
 import json
 import os
+import shutil
 import subprocess
 import sys
 import types
 from pathlib import Path
 
+import cloudpickle
 import pytest
 
 from torchtitan_rl_ft import ConfigError, run
@@ -131,7 +133,6 @@ def script(tmp_path, monkeypatch):
     """Runs text as `__main__`."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.syspath_prepend(tmp_path)
-    monkeypatch.setenv(objects.EARLIER_ENV, "")
 
     def execute(text, file="train.py"):
         main = types.ModuleType("__main__")
@@ -195,13 +196,63 @@ def test_every_kind_of_callable_works_in_another_process(script, send):
     assert f'train.py", line {line}, in flat\n    return 1 / value' in printed
 
 
-def test_a_digest_ignores_hash_seeds_files_and_lines(script):
-    digest = Contents("", script(SCRIPT).job).digest
-    text = SCRIPT.replace("\n    return", "\n    # a comment\n    return")
-    text += (
-        "from torchtitan_rl_ft.cli.api.contents import Contents; print(Contents('', job).digest)"
-    )
-    assert [python(text, PYTHONHASHSEED=seed).strip() for seed in "12"] == [digest] * 2
+KINDS = """
+import abc, collections, contextlib, decimal, pathlib, typing
+
+Pair = collections.namedtuple("Pair", "a b")
+
+class Base(abc.ABC):
+    '''A base.
+
+    Its text is indented.
+    '''
+    limit: int = 3
+
+    @property
+    def size(self): return [f"{n:>{self.limit}} {n!r:3}" for n in range(2)]
+
+    @staticmethod
+    def make(pair: typing.Optional[Pair] = Pair(1, 2)): return pathlib.Path("a/b"), FOLDER
+
+@contextlib.contextmanager
+def scope(): yield decimal.Decimal("0.1"), Level.LOW
+
+FOLDER = pathlib.Path("/data/x")
+job["more"] = [Base(), scope, lambda: 1, lambda: [2 for _ in "a"], collections.Counter("aab")]
+"""
+
+# Another interpreter cannot load this one's compiled libraries.
+PRINT_DIGEST = """
+import hashlib, sys, types
+sys.modules["xxhash"] = types.SimpleNamespace(xxh3_128=hashlib.sha256)
+for name in ("torchtitan_rl_ft.cli", "torchtitan_rl_ft.cli.api"):
+    sys.modules[name] = types.ModuleType(name)
+    sys.modules[name].__path__ = [ROOT + "/" + name.replace(".", "/")]
+from torchtitan_rl_ft.cli.api.contents import Contents
+print([Contents("", each).digest for objects in job.values() for each in objects])
+"""
+
+
+def test_a_digest_ignores_hash_seeds_files_lines_and_the_version_of_python(tmp_path):
+    def digests(python, text, seed):
+        (file := tmp_path / f"{seed}.py").write_text(f"{text}\nROOT = {str(ROOT)!r}{PRINT_DIGEST}")
+        path = os.pathsep.join([str(ROOT), str(Path(cloudpickle.__file__).parents[1])])
+        env = os.environ | {"PYTHONHASHSEED": str(seed), "PYTHONPATH": path}
+        return subprocess.check_output([python, "-B", file], env=env, text=True).split()
+
+    own, text = digests(sys.executable, SCRIPT + KINDS, 0), SCRIPT + KINDS
+    assert len({*own}) == len(own)
+    others = filter(None, (shutil.which(f"python3.{minor}") for minor in range(11, 16)))
+    working = [p for p in others if not subprocess.run([p, "-V"], capture_output=True).returncode]
+    moved = text.replace("\n    return", "\n    # a comment\n    return")
+    for seed, python in enumerate([sys.executable, *working], 1):
+        assert digests(python, moved, seed) == own, python
+
+
+def test_a_file_that_was_edited_after_python_read_it_does_not_hide_the_edit(script):
+    text, edited = "def score(completions): return 1", "def score(completions): return 2"
+    stale = script(text).score
+    assert Contents("", script(edited).score).digest != Contents("", stale).digest
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,7 @@ import pytest
 
 from torchtitan_rl_ft import ConfigError, cli, evaluate, preview
 from torchtitan_rl_ft.supervisor import library_env
-from torchtitan_rl_ft.task.plugins import objects, script_mark
+from torchtitan_rl_ft.task.plugins import script_mark
 
 
 @pytest.mark.parametrize(
@@ -29,11 +29,10 @@ def test_bad_options_are_refused(tmp_path, function, options, problem):
     ("note", "problem"),
     [
         ({"plugins": ["task.py:score"]}, "for task.py:score. Run the script again"),
-        ({"names": ["task.BONUS"]}, "had settings for its plug-ins"),  # of release 0.5.0
+        ({"names": ["task.BONUS"]}, "for task.py:score. Run the script again"),  # of release 0.5.0
     ],
 )
-def test_a_run_without_its_script_is_refused(tmp_path, monkeypatch, capsys, note, problem):
-    monkeypatch.setenv(objects.EARLIER_ENV, "")
+def test_a_run_without_its_script_is_refused(tmp_path, capsys, note, problem):
     (tmp_path / script_mark.FILE).write_text(json.dumps(note))
     (tmp_path / "task.py").write_text("def score(prompt, response): ...")
     keys = [f"--job.dump_folder={tmp_path}", f"--rl.reward={tmp_path}/task.py:score"]

@@ -11,8 +11,8 @@ overrides.py gives functions to script_objects.py, which names them, and divides
 * The others are copied with the user's modules (copying.py, pickling.py). task/plugins/objects.py
   loads them.
 
-For a resume to notice an edit, contents.py digests each object, and script_modules.py what the
-script has given to its modules.
+For a resume to notice an edit, contents.py digests each object with its source (source_text.py),
+and the variables that the script has given to its modules (script_modules.py).
 
 The job runs in a child process, because a supervisor needs a process of its own: it handles
 signals, runs an event loop, changes the environment, and kills all its descendants at the end.

@@ -20,6 +20,7 @@ import cloudpickle
 from typing_extensions import override
 
 from torchtitan_rl_ft.cli.api.pickling import CACHED, Call, Pickler, Variable, as_setting, result_of
+from torchtitan_rl_ft.cli.api.source_text import with_inner
 from torchtitan_rl_ft.task.plugins import objects
 
 _REFLECTION = {"getattr", "vars", "dir", "__dict__"}
@@ -129,26 +130,19 @@ class Copier(Pickler):
 
 def words_of(code: CodeType) -> Iterator[str]:
     """The variables, attributes and modules that it names, also in its inner functions."""
-    for each in _with_inner(code):
+    for each in with_inner(code):
         yield from (word for name in each.co_names for word in name.split("."))
 
 
 def _imports(code: CodeType, package: str | None) -> Iterator[str]:
     """The modules that its import statements may name, with their packages."""
-    for each in _with_inner(code):
+    for each in with_inner(code):
         steps = [step for step in dis.get_instructions(each) if step.opname != "EXTENDED_ARG"]
         for level, names, step in zip(steps, steps[1:], steps[2:], strict=False):
             if step.opname == "IMPORT_NAME" and (package or not level.argval):
                 module = importlib.util.resolve_name("." * level.argval + step.argval, package)
                 yield from (module.rsplit(".", n)[0] for n in range(module.count(".") + 1))
                 yield from (f"{module}.{name}" for name in names.argval or ())
-
-
-def _with_inner(code: CodeType) -> Iterator[CodeType]:
-    yield code
-    for inner in code.co_consts:
-        if isinstance(inner, CodeType):
-            yield from _with_inner(inner)
 
 
 @contextlib.contextmanager

@@ -1,4 +1,4 @@
-"""Finds the modules that a script shares with its plug-ins, and digests what it has set there."""
+"""Finds the modules that a script shares with its plug-ins, and what it has set there."""
 
 from __future__ import annotations
 
@@ -66,11 +66,11 @@ class ScriptModules:
         words = {word for code in _compiled(late) for word in words_of(code)}
         return self.among(files) if late else [], words
 
-    def values(self, spec: PluginSpec, passed: contents.Contents | None) -> dict[str, str]:
-        """The digest of each variable that both the script and a plug-in's functions name. Others,
-        such as a module's start time, would look like an edit at each resume."""
+    def values(self, spec: PluginSpec, passed: contents.Contents | None) -> dict[str, Any]:
+        """Each variable that both the script and a plug-in's functions name. Others, such as a
+        module's start time, would look like an edit at each resume."""
         if passed is None and self.of(spec) == SCRIPT:
-            return dict(_digests({spec.name: vars(sys.modules[SCRIPT]).get(spec.name)}))
+            return {spec.name: vars(sys.modules[SCRIPT]).get(spec.name)}
         modules = self.own & (passed.modules if passed else {self.of(spec)})
         specs = [PluginSpec(name if "." in name else self._files[name], "", {}) for name in modules]
         files = self.reached(specs if passed else [spec, *specs])
@@ -87,7 +87,7 @@ class ScriptModules:
         for name in _quoted(texts) & _quoted(self._script) & os.environ.keys():
             if not _SECRET.search(name):
                 found[name] = os.environ[name]
-        return dict(_digests(found))
+        return dict(sorted(found.items()))
 
 
 def _settings(label: str, owner: Any, read: set[str], named: set[str]) -> dict[str, Any]:
@@ -102,11 +102,6 @@ def _settings(label: str, owner: Any, read: set[str], named: set[str]) -> dict[s
             if not (is_method or (callable(value) and importable(value))):
                 found[f"{label}.{key}"] = value
     return found
-
-
-def _digests(values: dict[str, Any]) -> Iterator[tuple[str, str]]:
-    for name, value in sorted(values.items()):
-        yield name, contents.of_uncopied(name, value).digest
 
 
 def _compiled(files: dict[str, bytes]) -> Iterator[CodeType]:

@@ -46,6 +46,9 @@ Digests = dict[tuple[str, str], Any]
 _before_jobs: dict[tuple[tuple[str, str], str], Any] = {}
 """By an entry and its JSON after a job, what it was before."""
 
+_bytecode: dict[str, str] = {}
+"""By a digest, that of the bytecode, as the object was before this process's jobs."""
+
 _REWARD = "rl.reward"
 _PROCESSES = {"rl.loss_function": "trainer"}
 _OFF_THE_GPU = (
@@ -59,6 +62,7 @@ class ScriptObjects:
         self.packaged: set[str] = set()  # the modules that a spec names
         self._passed: dict[str, Any] = {}  # the objects without a module, by name
         self._contents: dict[str, contents.Contents] = {}
+        self._originals: dict[str, tuple[str, Any]] = {}  # by a digest, a name and its value
         self._rewards: dict[int, str] = {}  # the specs of earlier sets' rewards, by their ids
         self._specs: Plugins = []  # of all objects
         self._modules: dict[str, str] = {}  # the script's name for a spec's location
@@ -140,6 +144,7 @@ class ScriptObjects:
         }
         for (part, name), digest in digests.items():
             index[part][name] = digest
+        index["bytecode"] = self._of_bytecode(digests)
         copied = [
             (key, spec)
             for key, spec in plugins
@@ -160,14 +165,32 @@ class ScriptObjects:
         else:
             _in_fork(write)
 
-    @staticmethod
     def _digests(
-        plugins: Plugins, modules: ScriptModules, passed: dict[str, contents.Contents]
+        self, plugins: Plugins, modules: ScriptModules, passed: dict[str, contents.Contents]
     ) -> Digests:
-        found: Digests = {("sources", name): _stub(each) for name, each in passed.items()}
+        found: Digests = {}
+        for name, each in passed.items():
+            found["sources", name] = stub = _stub(each)
+            self._originals[stub] = name, self._passed[name]
         for _, spec in plugins:
-            own = passed.get(spec.name) if spec.is_object else None
-            found["values", spec.key] = modules.values(spec, own)
+            values = modules.values(spec, passed.get(spec.name) if spec.is_object else None)
+            found["values", spec.key] = digests = {}
+            for name, value in values.items():
+                digests[name] = contents.of_uncopied(name, value).digest
+                self._originals[digests[name]] = name, value
+        return found
+
+    def _of_bytecode(self, digests: Digests) -> dict[str, str]:
+        """By each of the `digests`, that of the object's bytecode, which stored runs may have."""
+        found = {}
+        for (part, _), entry in digests.items():
+            for digest in [entry] if part == "sources" else entry.values():
+                if digest not in _bytecode:
+                    own = contents.of_uncopied(*self._originals[digest], bytecode=True)
+                    _bytecode[digest] = (
+                        _text(own.digest, own.modules) if part == "sources" else own.digest
+                    )
+                found[digest] = _bytecode[digest]
         return found
 
     def _copy(self, folder: Path, plugins: Plugins) -> dict[str, Any]:
@@ -267,8 +290,12 @@ def _in_fork(work: Callable[[], None]) -> None:
 
 def _stub(found: contents.Contents) -> str:
     """Python text that stands for an object: its digest and its imports."""
-    modules = sorted(m for m in found.modules if all(map(str.isidentifier, m.split("."))))
-    return "\nimport ".join([f"# {found.digest}", *modules])
+    return _text(found.digest, (m for m in found.modules if not contents.is_standard(m)))
+
+
+def _text(digest: str, modules: Iterable[str]) -> str:
+    names = sorted(m for m in modules if all(map(str.isidentifier, m.split("."))))
+    return "\nimport ".join([f"# {digest}", *names])
 
 
 def _is_uncopied(key: str) -> bool:

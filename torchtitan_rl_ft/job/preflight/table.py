@@ -111,6 +111,7 @@ TABLE = (
     Check("checkpoints", run_folder.checkpoint_folder, BOTH, FOLDER, after=("lock",), here=True),
     Check("mirror", mirror.mirror, BOTH | ROLE, after=("URLs", "keys"), slow=True, here=True),
     Check("mistakes", keys.mistakes, BOTH | ROLE, after=("URLs", "keys", "mirror")),
+    Check("imports", keys.moved_imports, PREVIEW | BOTH | ROLE, after=("objects", "mistakes")),
     Check("initial", initial_weights.exists, BOTH | ROLE, after=("keys", "mirror"), here=True),
     Check("earlier run", run_folder.earlier_run, BOTH, FOLDER, after=("lock",)),
     Check("model files", model_and_data.files, CHECK, MODEL, after=("URLs", "keys")),

@@ -15,6 +15,7 @@ get the same result in memory, through `run_format.from_upgrade`.
     records.py           the plug-in history, memory savings and the W&B id
     journal.py           a journal of format 2, when it is opened
     mirror.py            a mirror's manifests and claims of format 1, when they are read
+    script_digests.py    the digests of a script's objects, which were of bytecode
     events.py            events, when they are read
 
 These readers serve stored runs for as long as they last:
@@ -25,7 +26,6 @@ These readers serve stored runs for as long as they last:
     guessed_columns.py   the columns of `data.lenient`
     json_source.py       `rl.data_source_as_json`
     kept_imports.py      three moved modules, which the user's code may import
-    script_settings.py   a script's objects and settings, without the script (with places.py)
 
 When you change something that runs store:
 
@@ -33,5 +33,5 @@ When you change something that runs store:
 * For another file, add a step to `folder.STEPS`.
 * Raise `run_format.FORMAT` with the first such change after a release. A new key counts as one.
 
-An environment's interpreter imports `script_settings.py`, so this file must import nothing.
+An environment's interpreter imports `kept_imports.py`, so this file must import nothing.
 """

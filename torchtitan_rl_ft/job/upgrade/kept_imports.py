@@ -1,6 +1,6 @@
 """Serves three imports in the code of stored runs, which the manuals up to 0.5.0 taught.
 
-An edit of that code would make the run another experiment, and a pickle cannot be edited at all.
+An edit of that code would make the run another experiment. A new run is refused if it has one.
 An environment's interpreter imports this module, so it must work on Python 3.10 without libraries.
 """
 
@@ -8,11 +8,13 @@ from __future__ import annotations
 
 import importlib
 import sys
+from collections.abc import Iterator
 from importlib.machinery import ModuleSpec
 from types import ModuleType
 from typing import Any, cast
 
 from torchtitan_rl_ft.job.upgrade.names import translated
+from torchtitan_rl_ft.task.plugins.sources import Sources, imports
 
 MODULES = (
     "torchtitan_rl_ft.environments.protocol",
@@ -35,6 +37,16 @@ class _Finder:
 
     def exec_module(self, module: ModuleType) -> None:
         sys.modules[module.__name__] = importlib.import_module(translated(module.__name__))
+
+
+def problems(code: Sources) -> Iterator[str]:
+    """Why a new run cannot have this code."""
+    for path, source in code.files.items():
+        if moved := [module for module in MODULES if module in imports(source)]:
+            yield (
+                f"{path} imports {moved[0]}, which no longer exists. Import its names from the "
+                "top, as in `from torchtitan_rl_ft import Prompt, Busy, Judge`"
+            )
 
 
 def serve() -> None:

@@ -109,8 +109,6 @@ MOVED = {
     },
     "torchtitan_rl_ft.journal.stored_run": "torchtitan_rl_ft.base.stored_run",
     "torchtitan_rl_ft.rollout.protocols": "torchtitan_rl_ft.task.plugins.protocols",
-    "torchtitan_rl_ft.plugins.places": "torchtitan_rl_ft.job.upgrade.places",
-    "torchtitan_rl_ft.plugins.settings:cached": "torchtitan_rl_ft.task.plugins.objects:cached_with",
     "torchtitan_rl_ft.rollout.tasks.math:MathProblems": (
         "torchtitan_rl_ft.job.upgrade.math_problems:MathProblems"
     ),

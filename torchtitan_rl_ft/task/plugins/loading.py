@@ -40,8 +40,7 @@ def find(key: str, spec: str, also: tuple[type, ...] = ()) -> Any:
         raise ConfigError(f"{where} no longer exists: {remedy}")
     if parsed.is_object:
         _prepare_imports()
-        with objects.with_settings(where, parsed.key):
-            return objects.find(where, parsed.name)
+        return objects.find(where, parsed.name)
     if copy := objects.copy_name(parsed.location, parsed.name):
         _prepare_imports()
         return objects.find(where, copy)
@@ -79,7 +78,7 @@ def fingerprint(specs: Sequence[str]) -> str:
     digest = hashlib.sha256()
     for spec in specs:
         parsed = PluginSpec.parse(spec)
-        settings = objects.settings_digest(parsed.key)
+        settings = kept_code.sources().settings.get(parsed.key, "")
         digest.update(spec.encode() + source_of(parsed) + settings.encode())
     return digest.hexdigest()
 
@@ -106,7 +105,7 @@ def is_built_in(spec: PluginSpec) -> bool:
 def source_of(spec: PluginSpec) -> bytes:
     """The content of the plug-in's file. Empty if it cannot be found."""
     if spec.is_object:
-        return objects.source_of(spec.name)
+        return kept_code.sources().stubs.get(spec.key, "").encode() or objects.source_of(spec.name)
     code = kept_code.sources()
     if code.named.get(spec.location):
         return code.files[code.named[spec.location][0]]
@@ -136,16 +135,13 @@ def import_module(where: str, location: str) -> ModuleType:
     _prepare_imports()
     if module := objects.scripts_module(location):
         return module
-    with objects.with_settings(where, location):
-        try:
-            if not location.endswith(".py"):
-                return importlib.import_module(location)
-            kept = kept_code.sources().named.get(location)  # a link may point elsewhere by now
-            path = Path(kept[0]) if kept else Path(location).resolve()
-            stored = objects.restorer()
-            return (stored and stored.imported_file(location)) or _import_file(path)
-        except (Exception, SystemExit) as e:  # an import runs the user's code
-            raise load_error(e, f"{where}: importing {location}: {describe_error(e)}") from e
+    try:
+        if not location.endswith(".py"):
+            return importlib.import_module(location)
+        kept = kept_code.sources().named.get(location)  # a link may point elsewhere by now
+        return _import_file(Path(kept[0]) if kept else Path(location).resolve())
+    except (Exception, SystemExit) as e:  # an import runs the user's code
+        raise load_error(e, f"{where}: importing {location}: {describe_error(e)}") from e
 
 
 def forget_files() -> None:

@@ -25,19 +25,17 @@ from types import ModuleType
 from typing import Any, NamedTuple
 
 from torchtitan_rl_ft.base.run_folder import job_inputs
-from torchtitan_rl_ft.base.run_format import from_upgrade
 from torchtitan_rl_ft.base.storage.listing import glob
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.task.plugins.load_errors import load_error
 
 SCRIPT_ENV = "TORCHTITAN_RL_FT_SCRIPT_OBJECTS"  # where they are until the job has its own copy
-EARLIER_ENV = "TORCHTITAN_RL_FT_EARLIER_OBJECTS"  # the same for a job without a script
 FOLDER = "objects"
 INDEX = "index.json"
 UNCOPIED = "__uncopied__"  # in the copy of a module, the names of the variables that it lacks
 
 MISSING = (
-    "this is an object of the script that started the run, and the run folder has no copy of it. "
+    "this is an object of the script that started the run, and only that script can provide it. "
     "Run that script again, or name a function as file.py:name"
 )
 REMEDY = (
@@ -78,22 +76,9 @@ def _script() -> Script | None:
     return serving.get() or forked
 
 
-def restorer() -> Any:
-    """`job/upgrade/script_settings.py` if the objects were stored to outlive their script, else
-    None. All others serve only the job that the script has started."""
-    return from_upgrade("script_settings") if (found := index()) and "values" not in found else None
-
-
-def settings_digest(plugin: str) -> str:
-    """Of the settings that a plug-in reads. Empty if the script has set none."""
-    if values := index().get("values", {}).get(plugin):
-        return hashlib.sha256(json.dumps(values, sort_keys=True).encode()).hexdigest()
-    return stored.digest_of(plugin) if (stored := restorer()) else ""
-
-
-def with_settings(where: str, plugin: str) -> contextlib.AbstractContextManager[None]:
-    """Load `plugin` in this block. `where` is for messages. Raises ConfigError."""
-    return stored.applied(where, plugin) if (stored := restorer()) else contextlib.nullcontext()
+def digest_of_settings(values: dict[str, str] | None) -> str:
+    """Of the digests of the settings that a plug-in reads. Empty if the script has set none."""
+    return hashlib.sha256(json.dumps(values, sort_keys=True).encode()).hexdigest() if values else ""
 
 
 def keep(inputs: Path) -> None:
@@ -131,8 +116,8 @@ def find(where: str, name: str) -> Any:
         return script.passed[name]
     if name not in (files := index().get("files", ())):
         raise ConfigError(f"{where}: {MISSING}")
-    require_scripts_python(where)
-    return read(where, files[name])[name]
+    _require_scripts_python(where)
+    return _read(where, files[name])[name]
 
 
 def copy_name(location: str, name: str) -> str:
@@ -146,34 +131,18 @@ def scripts_module(location: str) -> ModuleType | None:
     return sys.modules[name] if name else None
 
 
-def read(where: str, name: str, remedy: str = REMEDY) -> dict[Any, Any]:
-    """The values in one of the folder's pickles. `remedy` is for a variable that fails. Raises
-    ConfigError."""
-    _entered[:] = [str(file := path_of(name))]
+def _read(where: str, name: str) -> dict[Any, Any]:
+    """The values in one of the folder's pickles. Raises ConfigError."""
+    _entered[:] = [str(file := Path(_folder() or "", name))]
     try:
         return _load(file)
-    except ConfigError:
-        raise
     except (Exception, SystemExit) as e:  # unpickling runs the user's code
-        remedy = remedy if _entered[1:] else "Run the script again"
+        remedy = REMEDY if _entered[1:] else "Run the script again"
         problem = f"{_entered[-1]} cannot be unpickled ({type(e).__name__}: {e})"
         raise load_error(e, f"{where}: {problem}. {remedy}") from e
 
 
-def path_of(name: str) -> Path:
-    return Path(_folder() or "", name)
-
-
-def entered() -> str:
-    """The variable that is being unpickled."""
-    return _entered[-1]
-
-
-def search_script_folders() -> None:
-    sys.path[:0] = [folder for folder in import_folders() if folder not in sys.path]
-
-
-def require_scripts_python(where: str) -> None:
+def _require_scripts_python(where: str) -> None:
     if (python := index()["python"]) != sys.implementation.cache_tag or not util.find_spec(
         "cloudpickle"
     ):
@@ -185,9 +154,9 @@ def require_scripts_python(where: str) -> None:
 
 @functools.cache
 def _load(file: Path) -> dict[Any, Any]:
-    search_script_folders()
+    sys.path[:0] = [folder for folder in import_folders() if folder not in sys.path]
     with open(file, "rb") as stream:
-        found, definitions, sources = (restorer() or pickle).Unpickler(stream).load()
+        found, definitions, sources = pickle.load(stream)
     for name in definitions.keys() - vars(builtins).keys():
         # Snapshots and multiprocessing use plain pickle, which looks for them there.
         vars(sys.modules["__main__"]).setdefault(name, definitions[name])
@@ -198,13 +167,13 @@ def _load(file: Path) -> dict[Any, Any]:
 
 def _folder() -> Path | None:
     inputs = job_inputs()
-    folder = inputs / FOLDER if inputs else os.getenv(SCRIPT_ENV) or os.getenv(EARLIER_ENV, "")
+    folder = inputs / FOLDER if inputs else os.getenv(SCRIPT_ENV, "")
     return Path(folder) if os.path.isdir(folder) else None
 
 
 def index() -> dict[str, Any]:
-    """Empty if it is missing or damaged."""
-    return index_in(_folder())
+    """Empty if it is missing or damaged, or if its objects were stored to outlive their script."""
+    return found if "values" in (found := index_in(_folder())) else {}
 
 
 def index_in(folder: Path | None) -> dict[str, Any]:
@@ -214,7 +183,7 @@ def index_in(folder: Path | None) -> dict[str, Any]:
         return {}
 
 
-# Stored pickles call these by name.
+# The pickles call these by name.
 
 
 def enter(label: str) -> None:

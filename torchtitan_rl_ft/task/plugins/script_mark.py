@@ -11,6 +11,7 @@ import contextlib
 import json
 import os
 from collections.abc import Iterable
+from typing import Any
 
 from torchtitan_rl_ft.base.files import read_if_exists, write_atomic
 from torchtitan_rl_ft.base.run_folder import RunFolder
@@ -28,29 +29,46 @@ def write(run: RunFolder, plugins: Iterable[PluginSpec]) -> None:
     if not os.getenv(objects.SCRIPT_ENV):
         return
     if names := _names(plugins):
-        write_atomic(run.path / FILE, json.dumps({"plugins": sorted(names)}).encode())
+        note = {"plugins": sorted(names), "aliases": aliases(run)}
+        write_atomic(run.path / FILE, json.dumps(note).encode())
     else:
         (run.path / FILE).unlink(missing_ok=True)
 
 
+def aliases(run: RunFolder) -> dict[str, str]:
+    """By a digest of this process's script, the one that the run's records have instead. Raises
+    OSError."""
+    if "aliases" in (note := _read(run) or {}):
+        return note["aliases"]
+    inputs = run.latest_inputs()
+    stored = objects.index_in(inputs and inputs / objects.FOLDER)
+    is_of_bytecode = "bytecode" not in stored if stored else bool(note)
+    return from_upgrade("script_digests:aliases")(inputs) if is_of_bytecode else {}
+
+
 def problem(run: RunFolder, plugins: Iterable[PluginSpec]) -> str:
     """Why this process cannot use `plugins` for the run. Empty if it can. Raises OSError."""
-    if os.getenv(objects.SCRIPT_ENV) or (text := read_if_exists(run.path / FILE)) is None:
+    if os.getenv(objects.SCRIPT_ENV) or (note := _read(run)) is None:
         return ""
-    noted = None
-    with contextlib.suppress(ValueError, AttributeError):
-        noted = json.loads(text).get("plugins")
-    instead = f"To use your files as they are instead, delete {run.path / FILE}"
-    if noted is None:
-        return from_upgrade("script_settings:problem")(run, instead)
-    if needed := sorted(_names(plugins).intersection(noted)):
-        has_objects = any(PluginSpec.parse(name).is_object for name in needed)
-        return (
-            f"the run in {run.path} needs the state of the script that started it, for "
-            f"{listed(needed)}. Run the script again, or call evaluate() in it with the job and "
-            f"step=N{'' if has_objects else f'. {instead}'}"
-        )
-    return ""
+    names = _names(plugins)
+    if not (needed := sorted(names.intersection(note.get("plugins", names)))):
+        return ""
+    has_objects = any(PluginSpec.parse(name).is_object for name in needed)
+    instead = f". To use your files as they are instead, delete {run.path / FILE}"
+    return (
+        f"the run in {run.path} needs the state of the script that started it, for "
+        f"{listed(needed)}. Run the script again, or call evaluate() in it with the job and "
+        f"step=N{'' if has_objects else instead}"
+    )
+
+
+def _read(run: RunFolder) -> dict[str, Any] | None:
+    """Empty if the note is damaged, and None if there is none."""
+    if (text := read_if_exists(run.path / FILE)) is None:
+        return None
+    with contextlib.suppress(ValueError, TypeError):
+        return dict(json.loads(text))
+    return {}
 
 
 def _names(plugins: Iterable[PluginSpec]) -> set[str]:

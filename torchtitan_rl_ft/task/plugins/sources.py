@@ -126,12 +126,24 @@ class Sources:
             self.named[key], self.imported[key] = _Walk(self, spec).run()
             if spec.is_object:
                 self.stubs[key] = objects.source_of(spec.name).decode()
-            if digest := objects.settings_digest(key):
+            if self.values is None:
+                self.values = objects.index().get("values", {})
+            if digest := objects.digest_of_settings(self.values.get(key)):
                 self.settings[key] = digest
-            self.values = (
-                None if objects.index().get("settings") else objects.index().get("values", {})
-            )
         return key
+
+    def use_aliases(self, aliases: dict[str, str]) -> None:
+        """Take the digests of this process's script again, each replaced by its alias, if any."""
+        index = objects.index()
+        for key in self.stubs:
+            stub = index["sources"].get(key.partition(":")[2], "")
+            self.stubs[key] = aliases.get(stub, stub)
+        self.values = {
+            key: {name: aliases.get(digest, digest) for name, digest in values.items()}
+            for key, values in index["values"].items()
+        }
+        digests = {key: objects.digest_of_settings(self.values.get(key)) for key in self.named}
+        self.settings = {key: digest for key, digest in digests.items() if digest}
 
     def digest_of_rest(self, specs: Iterable[PluginSpec]) -> str:
         """Of the `imported` files that are not `named`. Empty if there are none."""

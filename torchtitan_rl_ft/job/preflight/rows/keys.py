@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 from torchtitan_rl_ft.config.derived.evaluation import EvalRequest
 from torchtitan_rl_ft.config.derived.plugin_spec import PluginSpec, reward_specs
-from torchtitan_rl_ft.config.errors import listed
+from torchtitan_rl_ft.config.derived.start_state import holds_run
 from torchtitan_rl_ft.config.loading.file_paths import marked_values
 from torchtitan_rl_ft.config.markers import PLUGIN
 from torchtitan_rl_ft.config.urls import refuse_urls
@@ -14,7 +14,7 @@ from torchtitan_rl_ft.job import user_code
 from torchtitan_rl_ft.job.preflight import checks
 from torchtitan_rl_ft.job.preflight.findings import Finding, fact, refusal, warning
 from torchtitan_rl_ft.job.preflight.start import Command, Start
-from torchtitan_rl_ft.job.upgrade import script_settings
+from torchtitan_rl_ft.job.upgrade import kept_imports
 from torchtitan_rl_ft.task.plugins import objects, script_mark
 
 
@@ -23,21 +23,22 @@ def urls(start: Start) -> None:
 
 
 def script_objects(start: Start) -> Iterator[Finding]:
-    """Without its script, a run is refused, unless it has stored what it needs."""
-    if start.command in Command.RUN | Command.ROLE:
-        if problem := script_mark.problem(start.job.run_folder, user_code.specs(start.job)):
-            yield refusal(problem)
-            return
-        script_settings.restore_environment(start.warnings.add)
-        if names := script_settings.kept_names():
-            start.warnings.tell(f"using the values that the run's script gave to {listed(names)}")
+    """Without its script, a run is refused."""
+    run = start.job.run_folder
+    if start.is_real and (problem := script_mark.problem(run, user_code.specs(start.job))):
+        yield refusal(problem)
+        return
     for path, key, table in marked_values(start.job.values, PLUGIN):
         for spec in map(PluginSpec.parse, reward_specs(table[key.name])):
-            if spec.is_object:
-                script_settings.use_objects_of(start.job.run_folder)
-                if not objects.source_of(spec.name):
-                    yield refusal(f"{start.job.where(path)}: {objects.MISSING}")
-                    return
+            if spec.is_object and not objects.source_of(spec.name):
+                yield refusal(f"{start.job.where(path)}: {objects.MISSING}")
+                return
+
+
+def moved_imports(start: Start) -> Iterator[Finding]:
+    """Only a run that has begun with them may use the former names of three modules."""
+    if start.plan.trains and not (start.downloads or holds_run(start.job)):
+        yield from map(refusal, kept_imports.problems(start.code or user_code.read(start.job)))
 
 
 def input_rules(start: Start) -> Iterator[Finding]:
