@@ -25,9 +25,10 @@ from .script_run import assert_rewards_are_the_scripts, row_of, scores
 # Runs a release's script up to its job, and prints what a resume finds changed.
 FIND_CHANGES = """
 import json, os, runpy, sys
+from torchtitan_rl_ft.base.files import atomic_folder
 from torchtitan_rl_ft.cli import dispatch
 from torchtitan_rl_ft.cli.api import job_process
-from torchtitan_rl_ft.job import experiment, inputs, resuming, user_code
+from torchtitan_rl_ft.job import experiment, resuming, user_code
 from torchtitan_rl_ft.task.plugins import objects
 
 def find_changes(file, values, modules, folder, *_):
@@ -40,9 +41,9 @@ def find_changes(file, values, modules, folder, *_):
         found.append(sorted({change.code for change in changes if change.code}))
         if found[-1]:
             break
-        (folder := run.inputs / f"job-{number}").mkdir()
-        objects.keep(folder), user_code.keep(job, code, folder, earlier)
-        assert user_code.stored(folder).settings == user_code.stored(earlier).settings
+        with atomic_folder(run.inputs / f"job-{number}") as folder:
+            objects.keep(folder), user_code.keep(job, code, folder, earlier)
+        assert user_code.stored(run.latest_inputs()).settings == user_code.stored(earlier).settings
     raise SystemExit
 
 job_process.run_to_end, found, before = find_changes, [], dict(os.environ)

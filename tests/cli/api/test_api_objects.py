@@ -245,8 +245,11 @@ def test_a_digest_ignores_hash_seeds_files_lines_and_the_version_of_python(tmp_p
     others = filter(None, (shutil.which(f"python3.{minor}") for minor in range(11, 16)))
     working = [p for p in others if not subprocess.run([p, "-V"], capture_output=True).returncode]
     moved = text.replace("\n    return", "\n    # a comment\n    return")
-    for seed, python in enumerate([sys.executable, *working], 1):
-        assert digests(python, moved, seed) == own, python
+    differing = {
+        python: [n for n, each in enumerate(digests(python, moved, seed)) if each != own[n]]
+        for seed, python in enumerate([sys.executable, *working], 1)
+    }
+    assert not any(differing.values()), differing
 
 
 def test_a_file_that_was_edited_after_python_read_it_does_not_hide_the_edit(script):

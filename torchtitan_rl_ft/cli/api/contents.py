@@ -145,6 +145,8 @@ class Contents:
                 vars(value)["__wrapped__"],
                 {**getattr(value, "registry", {})},
             ]
+        if type(value) is functools.partial:
+            return [value.func, value.args, value.keywords, value.__dict__]
         if isinstance(value, PurePath):
             return [str(value)]
         if isinstance(value, Enum):
