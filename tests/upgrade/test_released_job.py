@@ -259,7 +259,9 @@ class TestForkedScriptJob(ResumedScriptJob):
     release = SEVENTH
 
 
+@pytest.mark.ci
 def test_the_script_resumes_its_killed_run_with_its_settings(tmp_path):
+    """The run is of Python 3.11."""
     with Workspace(tmp_path, SIXTH).restore() as workspace:
         # The release's note of a final export, as if an earlier job had completed the run.
         note = {"attempt": "ca239173f4baed1e", "step": 4, "reason": "9c743c305b0dfed2"}
@@ -270,7 +272,7 @@ def test_the_script_resumes_its_killed_run_with_its_settings(tmp_path):
         assert_rewards_are_the_scripts(SIXTH, dump_of(workspace, step))
     ledger = workspace.json("report", "run", "--ledger")
     assert (ledger["ok"], ledger["problems"], ledger["dropped"]) == (True, [], {})
-    assert workspace.metrics()[-1]["eval/series"] == 0
+    assert workspace.metrics()[-1]["eval/series"] == 0 and not events(workspace, "discard")
     assert exported_step(workspace, "export") == 7
 
 

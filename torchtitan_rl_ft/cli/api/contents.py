@@ -13,7 +13,7 @@ import io
 import pickle
 import re
 import sys
-from dataclasses import Field, is_dataclass
+from dataclasses import MISSING, Field, is_dataclass
 from enum import Enum
 from pathlib import PurePath
 from types import CodeType, FunctionType, ModuleType, UnionType
@@ -23,6 +23,7 @@ from typing_extensions import override
 from xxhash import xxh3_128
 
 from torchtitan_rl_ft.cli.api.pickling import (
+    CACHED,
     Pickler,
     Variable,
     importable,
@@ -42,7 +43,6 @@ _SLOTS = (
     "__name__",
     "__defaults__",
     "__kwdefaults__",
-    "__annotations__",
     "__globals__",
     "__closure__",
 )
@@ -117,6 +117,7 @@ class Contents:
             self.code.append(value.__code__)
             if not self._bytecode:
                 slots = {key: slot for key, slot in slots.items() if key in _SLOTS}
+                slots["__annotations__"] = dict(value.__annotations__)  # a wrapper may share them
                 slots["__doc__"] = inspect.cleandoc(str(value.__doc__))
             return [value.__code__, attributes, slots]
         if isinstance(value, type) and state:
@@ -146,15 +147,22 @@ class Contents:
                 {**getattr(value, "registry", {})},
             ]
         if type(value) is functools.partial:
-            return [value.func, value.args, value.keywords, value.__dict__]
+            *call, attributes = value.__reduce__()[2]  # `vars` would change its pickle
+            return [*call, attributes or {}]
+        if isinstance(value, CACHED) and not importable(value):
+            return [*self._reduced(value)[1]]  # its attributes are those of its function
         if isinstance(value, PurePath):
             return [str(value)]
         if isinstance(value, Enum):
             return [type(value), value.name, value.value]
         if isinstance(value, Field):
-            return [value.name, value.type, value.default, value.default_factory]
+            defaults = (
+                each for each in (value.default, value.default_factory) if each is not MISSING
+            )
+            return [value.name, value.type, *defaults]
         if origin := get_origin(value):
-            return ["union" if origin in (Union, UnionType) else origin, get_args(value)]
+            origin = "union" if origin in (Union, UnionType) else origin
+            return [origin if isinstance(origin, type) else str(origin), get_args(value)]
         return None
 
     def _of_tensor(self, label: str, value: Any) -> list[Any]:

@@ -67,6 +67,9 @@ def _defines(node: _Function, code: CodeType) -> bool:
         return False
     start, end = (node.lineno, node.col_offset), (node.end_lineno or 0, node.end_col_offset or 0)
     starts = [(line or 0, at or 0) for line, _, at, until in code.co_positions() if until]
+    if not starts:  # it only returns a constant
+        is_other = isinstance(node.body, ast.Constant) and node.body.value not in code.co_consts
+        return not (is_other or any(isinstance(each, ast.Name) for each in ast.walk(node.body)))
     return all(start <= each < end for each in starts)
 
 
