@@ -18,7 +18,7 @@ from pathlib import Path
 from bootstrap import pip_settings
 
 UV_VERSION = "0.14.1"
-OLDEST_PYTHON, NEWEST_PYTHON = "3.11", "3.13"
+OLDEST_PYTHON, NEWEST_PYTHON = "3.12", "3.13"
 """The range of `requires-python`."""
 
 TESTED_PYTHON = "3.12"

@@ -63,7 +63,7 @@ def test_the_lock_names_no_index_path_or_local_build():
 
 
 @pytest.mark.parametrize("machine", ["x86_64", "aarch64"])
-@pytest.mark.parametrize("python", ["3.11", "3.12", "3.13"])
+@pytest.mark.parametrize("python", ["3.12", "3.13"])
 def test_every_requirement_has_one_version_that_satisfies_it(python, machine):
     host = dict(python_version=python, python_full_version=f"{python}.0", platform_machine=machine)
 

@@ -7,13 +7,12 @@ each importance ratio. Dimension key: B rows, S positions, T = B x S, D width, V
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, override
 
 import torch
 import torch.nn.functional as F
 from torch.distributed.tensor import DTensor
 from torchtitan.models.common import Linear
-from typing_extensions import override
 
 
 class Float32Head(Linear):

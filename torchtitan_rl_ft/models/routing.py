@@ -12,12 +12,11 @@ from __future__ import annotations
 import contextlib
 import functools
 from collections.abc import Generator
-from typing import Any
+from typing import Any, override
 
 import torch
 from torch.distributed.tensor import DTensor
 from torch.overrides import TorchFunctionMode
-from typing_extensions import override
 
 from torchtitan_rl_ft.models.architecture import Experts
 from torchtitan_rl_ft.models.hf_config import ModelConfigError

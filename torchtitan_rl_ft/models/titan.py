@@ -8,7 +8,7 @@ and key weights instead, which fails when FSDP shards them in the middle of a he
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, override
 
 import torch
 import torch.nn.functional as F
@@ -19,7 +19,6 @@ from torchtitan.models.common.nn_modules import RMSNorm
 from torchtitan.models.qwen3 import _EMBEDDING_SKIP_INIT, _LINEAR_INIT, _NORM_INIT
 from torchtitan.models.qwen3.model import Qwen3Model, Qwen3TransformerBlock
 from torchtitan.models.qwen3.state_dict_adapter import Qwen3StateDictAdapter
-from typing_extensions import override
 
 from torchtitan_rl_ft.models.architecture import Architecture, expert_index
 from torchtitan_rl_ft.models.families.wrapped import WrappedArchitecture

@@ -10,7 +10,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Generator, Iterator
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, override
 
 import torch
 import torch.nn.functional as F
@@ -22,7 +22,6 @@ from torchtitan.distributed.spmd_types import spmd, spmd_mesh_size
 from torchtitan.models.common.config_utils import make_router_config
 from torchtitan.models.common.moe import GroupedExperts, MoE, RoutedExperts
 from torchtitan.models.common.token_dispatcher import AllToAllTokenDispatcher
-from typing_extensions import override
 
 from torchtitan_rl_ft.models.architecture import Architecture
 

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, override
 
 import torch
 from torchtitan.models.common import ComplexRoPE, CosSinRoPE
-from typing_extensions import override
 
 from torchtitan_rl_ft.models.architecture import Architecture
 

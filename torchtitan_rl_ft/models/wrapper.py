@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, NamedTuple, Self
+from typing import Any, NamedTuple, Self, override
 
 import torch
 from torchtitan.config import TORCH_DTYPE_MAP
@@ -17,7 +17,6 @@ from torchtitan.distributed.fsdp import apply_fsdp_to_decoder
 from torchtitan.distributed.spmd_types import spmd
 from torchtitan.protocols import BaseModel
 from torchtitan.protocols.state_dict_adapter import StateDictAdapter
-from typing_extensions import override
 
 from torchtitan_rl_ft.models.architecture import EMBEDDING, HEAD, expert_index, is_stored_buffer
 from torchtitan_rl_ft.models.families.family import SOFT_CAP, WrappedArchitecture

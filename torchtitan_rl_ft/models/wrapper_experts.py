@@ -12,13 +12,12 @@ from __future__ import annotations
 
 import functools
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, override
 
 import torch
 from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.tensor import DTensor, Shard, distribute_tensor
 from torch.overrides import TorchFunctionMode
-from typing_extensions import override
 
 from torchtitan_rl_ft.models.architecture import FUSED_PARTS, Experts
 from torchtitan_rl_ft.models.titan_moe import RepeatableDispatcher

@@ -9,12 +9,11 @@ from __future__ import annotations
 import functools
 from collections import Counter
 from collections.abc import Iterator, Mapping
-from typing import Any
+from typing import Any, override
 
 from prometheus_client import generate_latest
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
-from typing_extensions import override
 
 from torchtitan_rl_ft.base.events.episodes import MEASURES, OUTCOMES
 from torchtitan_rl_ft.base.events.log import Kind

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Any
+from typing import Any, override
 
 import torch
 from transformers import AutoConfig, AutoModel, vision_utils
 from transformers.modeling_layers import GradientCheckpointingLayer
-from typing_extensions import override
 
 from torchtitan_rl_ft.models.hf_config import ModelConfigError
 from torchtitan_rl_ft.models.images.tokens import ImageTokens

@@ -15,11 +15,10 @@ from collections.abc import Generator, Iterator, Mapping
 from dataclasses import dataclass
 from datetime import timedelta
 from pathlib import Path
-from typing import Any
+from typing import Any, override
 
 import torch
 from torch.distributed.elastic.multiprocessing.errors import record
-from typing_extensions import override
 
 from torchtitan_rl_ft.base.events import types as ev
 from torchtitan_rl_ft.base.exit_codes import ExitCode

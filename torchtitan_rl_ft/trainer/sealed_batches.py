@@ -4,10 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, override
 
 import torch
-from typing_extensions import override
 
 from torchtitan_rl_ft.trainer.titan import BaseDataLoader
 

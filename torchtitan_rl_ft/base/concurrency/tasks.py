@@ -61,7 +61,6 @@ async def all_or_none(parts: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
 
 async def wait_up_to(work: Awaitable[object], timeout_s: float | None) -> None:
     """Return when `work` ends, or cancel it after `timeout_s`, which may be None or infinite."""
-    # Not wait_for: Python 3.11's can lose a cancellation that arrives with the result.
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(None if timeout_s == math.inf else timeout_s):
             await work

@@ -15,7 +15,6 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import faulthandler
-import gc
 import signal
 import sys
 import threading
@@ -189,17 +188,10 @@ def _any_thread_varies(sampled: dict[int, set[Stack]]) -> bool:
 
 def _stacks() -> dict[int, Stack]:
     """Return the current stack of every thread, by thread id."""
-    collects = gc.isenabled()
-    # Before Python 3.11.9, a garbage collection inside `_current_frames` can deadlock.
-    gc.disable()
-    try:
-        return {
-            thread: tuple(
-                (frame.f_code.co_filename, line, frame.f_code.co_name)
-                for frame, line in traceback.walk_stack(top)
-            )
-            for thread, top in sys._current_frames().items()
-        }
-    finally:
-        if collects:
-            gc.enable()
+    return {
+        thread: tuple(
+            (frame.f_code.co_filename, line, frame.f_code.co_name)
+            for frame, line in traceback.walk_stack(top)
+        )
+        for thread, top in sys._current_frames().items()
+    }

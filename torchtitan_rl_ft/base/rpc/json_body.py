@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+from typing import override
+
 from aiohttp import Payload
 from aiohttp.abc import AbstractStreamWriter
-from typing_extensions import override
 
 
 class JsonBody(Payload):

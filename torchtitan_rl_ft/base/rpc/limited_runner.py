@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from typing import Any, cast
+from typing import Any, cast, override
 
 from aiohttp import web
-from typing_extensions import override
 
 MOST_CONNECTIONS = 128
 """Per server. Further connections are closed at once, to leave the process file descriptors."""

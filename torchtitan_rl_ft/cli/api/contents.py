@@ -17,9 +17,8 @@ from dataclasses import MISSING, Field, is_dataclass
 from enum import Enum
 from pathlib import PurePath
 from types import CodeType, FunctionType, ModuleType, UnionType
-from typing import Any, TypeVar, Union, get_args, get_origin
+from typing import Any, TypeVar, Union, get_args, get_origin, override
 
-from typing_extensions import override
 from xxhash import xxh3_128
 
 from torchtitan_rl_ft.cli.api.pickling import (

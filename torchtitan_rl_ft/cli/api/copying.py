@@ -14,10 +14,9 @@ import pickle
 import sys
 from collections.abc import Callable, Collection, Generator, Iterator
 from types import CodeType, FunctionType, ModuleType
-from typing import IO, Any
+from typing import IO, Any, override
 
 import cloudpickle
-from typing_extensions import override
 
 from torchtitan_rl_ft.cli.api.pickling import CACHED, Call, Pickler, Variable, as_setting, result_of
 from torchtitan_rl_ft.cli.api.source_text import with_inner

@@ -12,10 +12,9 @@ import re
 import sys
 from dataclasses import dataclass
 from types import CellType, CodeType, FunctionType
-from typing import IO, Any
+from typing import IO, Any, override
 
 import cloudpickle
-from typing_extensions import override
 
 from torchtitan_rl_ft.config.derived.plugin_spec import SCRIPT
 from torchtitan_rl_ft.task.plugins import objects

@@ -1,4 +1,4 @@
-"""Reads a TOML file. It uses tomli, because Python 3.11's copy of it, tomllib, lacks TOML 1.1 and
+"""Reads a TOML file. It uses tomli, because Python 3.12's copy of it, tomllib, lacks TOML 1.1 and
 gives an error's line only as text."""
 
 from __future__ import annotations

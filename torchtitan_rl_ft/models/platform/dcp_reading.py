@@ -6,12 +6,11 @@ from __future__ import annotations
 import io
 import pickle
 from pathlib import Path
-from typing import Any
+from typing import Any, override
 
 import torch
 import torch.distributed.checkpoint as dcp
 from torch.distributed.checkpoint.stateful import Stateful
-from typing_extensions import override
 
 from torchtitan_rl_ft.models.platform.data_only import as_data, is_data
 

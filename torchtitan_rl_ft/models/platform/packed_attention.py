@@ -9,13 +9,12 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, override
 
 import torch
 import torch.nn.functional as F
 from torch.nn.attention.flex_attention import BlockMask
 from torchtitan.models.common.attention import FlexAttention, ScaledDotProductAttention
-from typing_extensions import override
 
 QUERY_BLOCK = 128
 

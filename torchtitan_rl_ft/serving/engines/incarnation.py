@@ -11,9 +11,7 @@ import asyncio
 import math
 from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import replace
-from typing import Any
-
-from typing_extensions import override
+from typing import Any, override
 
 from torchtitan_rl_ft.base.concurrency.repeats import Once
 from torchtitan_rl_ft.base.events import types as ev

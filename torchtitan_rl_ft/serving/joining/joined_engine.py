@@ -5,9 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
-from typing import Any, NoReturn
-
-from typing_extensions import override
+from typing import Any, NoReturn, override
 
 from torchtitan_rl_ft.base.concurrency.tasks import race
 from torchtitan_rl_ft.base.events import types as ev

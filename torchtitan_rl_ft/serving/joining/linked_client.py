@@ -5,11 +5,10 @@ from __future__ import annotations
 import asyncio
 import itertools
 from pathlib import Path
-from typing import Any
+from typing import Any, override
 
 import aiohttp
 import msgspec
-from typing_extensions import override
 
 from torchtitan_rl_ft.base.limits import MAX_BODY_BYTES
 from torchtitan_rl_ft.base.rpc.json_body import JsonBody

@@ -12,10 +12,9 @@ import shutil
 from collections.abc import Callable, Generator
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import NoReturn
+from typing import NoReturn, override
 
 import aiohttp
-from typing_extensions import override
 
 from torchtitan_rl_ft.base.concurrency.changes import Changes
 from torchtitan_rl_ft.base.concurrency.tasks import until_first

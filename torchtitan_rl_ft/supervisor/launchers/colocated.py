@@ -14,9 +14,7 @@ import time
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping
 from pathlib import Path
-from typing import Any
-
-from typing_extensions import override
+from typing import Any, override
 
 from torchtitan_rl_ft.base.concurrency.tasks import in_background
 from torchtitan_rl_ft.base.liveness.device_claims import Claim, copied_claims

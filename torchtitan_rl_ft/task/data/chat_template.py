@@ -11,7 +11,7 @@ import json
 from collections.abc import Mapping, Sequence
 from itertools import takewhile
 from pathlib import Path
-from typing import Any
+from typing import Any, override
 
 from jinja2 import Template, meta, nodes
 from jinja2.exceptions import TemplateError
@@ -19,7 +19,6 @@ from jinja2.ext import Extension, loopcontrols
 from jinja2.parser import Parser
 from jinja2.sandbox import ImmutableSandboxedEnvironment
 from tokenizers import Tokenizer
-from typing_extensions import override
 
 from torchtitan_rl_ft.base.storage.listing import glob
 from torchtitan_rl_ft.config.errors import ConfigError

@@ -7,10 +7,9 @@ import operator
 import os
 import sys
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, override
 
 from PIL import Image
-from typing_extensions import override
 
 _TEXT_FUNCTIONS = ("join", "split", "splitext", "dirname", "basename", "normpath")  # of os.path
 

@@ -7,13 +7,12 @@ import os
 from collections.abc import Callable, Generator, Mapping
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, override
 
 import torch
 import torch.distributed.checkpoint as dcp
 from torch.distributed.checkpoint._state_dict_stager import StateDictStager
 from torch.distributed.checkpoint.filesystem import FileSystem, _FileSystemWriter
-from typing_extensions import override
 
 from torchtitan_rl_ft.base.liveness import progress
 from torchtitan_rl_ft.base.storage.pause import patiently

@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import dataclasses
-from typing import Any
+from typing import Any, override
 
 from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
-from typing_extensions import override
 
 from torchtitan_rl_ft.trainer.context_parallel.attention import exchange_heads
 from torchtitan_rl_ft.trainer.context_parallel.row_part import RowPart

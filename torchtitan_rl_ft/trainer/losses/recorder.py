@@ -5,10 +5,9 @@ from __future__ import annotations
 import contextlib
 from abc import abstractmethod
 from collections.abc import Generator
-from typing import Any
+from typing import Any, override
 
 import torch
-from typing_extensions import override
 
 from torchtitan_rl_ft.trainer.losses.rows import TARGET, WEIGHT
 from torchtitan_rl_ft.trainer.titan import BaseLoss, CompileConfig, compute_logprobs

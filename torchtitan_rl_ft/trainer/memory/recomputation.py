@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import override
 
 from torch import nn
-from typing_extensions import override
 
 from torchtitan_rl_ft.trainer.titan import FullAC
 

@@ -15,14 +15,13 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from datetime import timedelta
-from typing import Any
+from typing import Any, override
 
 import torch
 import torchft
 from torch.distributed.checkpoint.stateful import Stateful
 from torchft.coordination import LighthouseClient
 from torchft.manager import REPLICA_ID_KEY, extract_trailing_digits
-from typing_extensions import override
 
 from torchtitan_rl_ft.base.liveness import progress
 from torchtitan_rl_ft.base.liveness.epochs import EPOCH_ENV

@@ -5,10 +5,9 @@ from __future__ import annotations
 import concurrent.futures
 import threading
 from collections.abc import Callable
-from typing import Any
+from typing import Any, override
 
 import torchft
-from typing_extensions import override
 
 CHECK_INTERVAL_S = 0.5
 

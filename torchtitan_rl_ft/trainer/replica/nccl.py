@@ -10,12 +10,11 @@ from __future__ import annotations
 import contextlib
 import os
 from collections.abc import Generator
-from typing import Any
+from typing import Any, override
 
 import torch
 import torchft
 from torch._C._distributed_c10d import ErrorType
-from typing_extensions import override
 
 GROUP_ENVIRONMENT = {
     # Clean up only. The groups inside a replica group keep TorchTitan's mode.

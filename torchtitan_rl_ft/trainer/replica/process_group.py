@@ -14,13 +14,12 @@ import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor, wait
 from datetime import timedelta
-from typing import Any
+from typing import Any, override
 
 import torch
 import torchft
 from torch.distributed.distributed_c10d import AllreduceOptions, AllToAllOptions
 from torchft.process_group import ProcessGroupGloo, ProcessGroupWrapper
-from typing_extensions import override
 
 from torchtitan_rl_ft.base.liveness import pulse
 from torchtitan_rl_ft.trainer.errors import BackendUnavailable

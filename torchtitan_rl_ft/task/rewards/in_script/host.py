@@ -12,8 +12,7 @@ import traceback
 from collections import Counter
 from collections.abc import Generator
 from types import FrameType
-
-from typing_extensions import override
+from typing import override
 
 from torchtitan_rl_ft.config.derived.plugin_spec import PluginSpec
 from torchtitan_rl_ft.config.errors import ConfigError
