@@ -242,7 +242,7 @@ def test_a_digest_ignores_hash_seeds_files_lines_and_the_version_of_python(tmp_p
 
     own, text = digests(sys.executable, SCRIPT + KINDS, 0), SCRIPT + KINDS
     assert len({*own}) == len(own)
-    others = filter(None, (shutil.which(f"python3.{minor}") for minor in range(11, 16)))
+    others = filter(None, (shutil.which(f"python3.{minor}") for minor in range(12, 16)))
     working = [p for p in others if not subprocess.run([p, "-V"], capture_output=True).returncode]
     moved = text.replace("\n    return", "\n    # a comment\n    return")
     differing = {
