@@ -170,6 +170,7 @@ opentelemetry/exporter/otlp/proto/http/_log_exporter/__init__.py _log_exporter
 """)
 
 OF_PYTHON = {"_asdict", "_clear", "_exit", "_fields", "_lru_cache_wrapper", "_replace"}
+OF_PYTHON |= {"_get_running_loop"}
 OF_PYTHON |= {"_current_frames", "_getframe", "_run_exitfuncs", "set_start_method"}
 # What a fork of a script resets in asyncio and weakref. tests/cli/api/test_api_forks.py uses each.
 OF_PYTHON |= {"_set_running_loop", "_selector", "_default_executor", "_ssock", "_csock"}

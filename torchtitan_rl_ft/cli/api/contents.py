@@ -79,7 +79,8 @@ class Contents:
                     parts = self._parts(label, value)
                 except Exception as e:  # the user's objects
                     raise pickle.PicklingError(f"{label} cannot be pickled ({e})") from e
-                digest.update(f"{kind.__name__}{len(parts)},".encode())
+                is_hint = not bytecode and kind.__module__ == "typing"  # Python renames its classes
+                digest.update(f"{'' if is_hint else kind.__name__}{len(parts)},".encode())
                 pending += ((label, part) for part in parts)
         self.digest = digest.hexdigest()
 
