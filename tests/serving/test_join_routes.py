@@ -99,6 +99,25 @@ async def test_a_worker_joins_through_a_proxy_that_cannot_replace_the_job(
             assert (await client.offer()).files and len(refused) == 1
 
 
+async def test_a_proxy_neither_sees_the_secret_nor_speaks_for_the_job(tmp_path, monkeypatch):
+    async with (
+        joinable_job(tmp_path) as job,
+        job.pool.service.gate.opened(patient=False),
+        proxy_to(job.address) as (proxy, requests),
+        proxy_to(job.address, b"409 Conflict") as (strict, _),
+    ):
+        monkeypatch.setenv("HTTPS_PROXY", proxy)  # a password would replace the secret's header
+        async with client_of(job) as client:
+            await client.offer()
+            await asyncio.gather(client.link(ID), client.link("1" * 16))
+        assert requests and Ticket.parse(job.ticket()).secret not in "".join(requests)
+
+        monkeypatch.setenv("HTTPS_PROXY", strict)
+        async with client_of(job) as client:
+            with pytest.raises(JobUnreachable, match="409"):
+                await client.offer()
+
+
 async def test_an_earlier_offer_opens_no_link(tmp_path):
     async with joinable_job(tmp_path) as job, client_of(job) as client:
         gate = job.pool.service.gate

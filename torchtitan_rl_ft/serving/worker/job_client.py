@@ -54,10 +54,19 @@ class JobClient:
         self._wait_s, self._say = wait_s, say
         self._absence: Deadline | None = None
         self._proxy = _proxy_for(ticket.address)
+
+        # aiohttp would also send a header of the session to the proxy, unencrypted.
+        async def with_secret(
+            request: aiohttp.ClientRequest, send: aiohttp.ClientHandlerType
+        ) -> aiohttp.ClientResponse:
+            request.headers["Authorization"] = f"Bearer {ticket.secret}"
+            return await send(request)
+
         self.http = aiohttp.ClientSession(
             proxy=self._proxy,
             connector=aiohttp.TCPConnector(limit=0, ssl=aiohttp.Fingerprint(ticket.certificate)),
-            headers={"Authorization": f"Bearer {ticket.secret}", m.RELEASE_HEADER: __version__},
+            headers={m.RELEASE_HEADER: __version__},
+            middlewares=[with_secret],
             timeout=aiohttp.ClientTimeout(sock_connect=CONNECT_S, sock_read=STALL_S),
         )
 
@@ -116,7 +125,8 @@ class JobClient:
                     f"{_NEW_TICKET}"
                 ) from None
             except (aiohttp.ClientError, OSError) as e:
-                if isinstance(e, aiohttp.ClientResponseError) and e.status == m.CHANGED:
+                is_changed = isinstance(e, aiohttp.ClientResponseError) and e.status == m.CHANGED
+                if is_changed and not isinstance(e, aiohttp.ClientHttpProxyError):
                     self._absence = None
                     raise SettingsChanged from None
                 self._note_absence(e)
