@@ -148,3 +148,15 @@ def test_a_set_whose_rewards_vary_may_still_teach_nothing(tmp_path, keys, figure
     if "accuracy" in figures:  # a sparse reward has that of 0 in the steps in which it is all 0
         assert not verdict(tmp_path, config, [row] * 10, 10)
     assert cause in verdict(tmp_path, config, [row | {"rewards/of_b/acc": 0.0}] * 10, 10)
+
+
+def test_sets_may_share_functions_that_each_score_only_one_of_them(tmp_path):
+    sets = [TrainSet(name=name, path=f"{name}.jsonl") for name in "ab"]
+    rl = RLSection(reward=["mine.py:of_a", "mine.py:of_b"])
+    config = Sections(data=DataSection(sets=sets), rl=rl)
+    healthy = {"prompts": 2, "reward/mean": 0.5, "zero_signal/fraction": 0.0}
+    row = {f"sets/{name}/{key}": value for name in "ab" for key, value in healthy.items()}
+    row |= {"sets/a/rewards/of_a/mean": 0.5}
+    assert not verdict(tmp_path, config, [row | {"sets/b/rewards/of_b/mean": 0.5}] * 10, 10)
+    said = verdict(tmp_path, config, [row | {"sets/b/rewards/of_a/mean": 0.5}] * 10, 10)
+    assert "of_b of data set a never gave a score" in said

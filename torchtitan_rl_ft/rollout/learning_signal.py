@@ -7,7 +7,8 @@ All checks read what the run has stored, so a restart or a resume does not chang
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator, Mapping
+from collections import defaultdict
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from itertools import compress
 from pathlib import Path
@@ -162,6 +163,10 @@ class _Function:
     is_judge: bool
     """Whether its score is the accuracy. Another function may log one beside its score."""
 
+    means: list[str]
+    """Its mean's metric in each set that has it. A function that several sets share may leave
+    some of them to the other functions, by returning None."""
+
     enough_steps: int
     steps: int = 0
     has_scored: bool = False
@@ -169,11 +174,12 @@ class _Function:
 
     def has_taught(self, row: Row, is_new: bool) -> bool:
         own = f"sets/{self.data_set}/" if self.data_set else ""
+        self.has_scored |= any(row.get(key) is not None for key in self.means)
         if f"rewards/{self.name}/failed" not in row or (own and f"{own}prompts" not in row):
             return False  # it was not called for this step
         self.steps += is_new
-        score = row.get(f"{own}rewards/{self.name}/mean")
-        self.has_scored |= score is not None
+        if (score := row.get(_mean_key(self.data_set, self.name))) is None:
+            return False
         accuracy = score if self.is_judge else None
         for key in (f"rewards/{self.name}/{each}" for each in reversed(LOGGED_AS)):
             if key in row:
@@ -182,7 +188,9 @@ class _Function:
         return len(self.accuracies) > 1 or any(value > 0 for value in self.accuracies)
 
     def problem(self) -> str:
-        what = f"the reward {self.name}" + f" of data set {self.data_set}" * bool(self.data_set)
+        what = f"the reward {self.name}"
+        if self.data_set:
+            what += f" of data set {self.data_set}"
         if self.steps < self.enough_steps:
             return ""
         if not self.has_scored:
@@ -192,14 +200,23 @@ class _Function:
         return ""
 
 
-def _functions(config: Sections) -> Iterator[_Function]:
+def _functions(config: Sections) -> list[_Function]:
     """Those that have a weight in the reward."""
     rl, rewards = config.rl, set_rewards(config)
+    means: dict[str, list[str]] = defaultdict(list)  # by spec
+    functions = []
     for data_set in () if rl.teacher else _trained_sets(config) or [""]:
         specs, weights = rewards[data_set]
-        for name in compress(term_names(specs), weights):
+        for name, spec in compress(zip(term_names(specs), specs, strict=True), weights):
+            means[spec].append(_mean_key(data_set, name))
             is_judge = name in (*rl.judges, *JUDGES)
-            yield _Function(name, data_set, is_judge, rl.max_dropped_batches)
+            functions += [_Function(name, data_set, is_judge, means[spec], rl.max_dropped_batches)]
+    return functions
+
+
+def _mean_key(data_set: str, function: str) -> str:
+    own = f"sets/{data_set}/" if data_set else ""
+    return f"{own}rewards/{function}/mean"
 
 
 def _trained_sets(config: Sections) -> list[str]:
@@ -208,7 +225,7 @@ def _trained_sets(config: Sections) -> list[str]:
 
 def _describe(config: Sections, name: str) -> str:
     specs = ", ".join(set_rewards(config)[name].specs)
-    return f"data set {name}" + f" ({reward_key(config, name)}: {specs})" * bool(specs)
+    return f"data set {name} ({reward_key(config, name)}: {specs})" if specs else f"data set {name}"
 
 
 def _is_never_scored(name: str, journal: Journal, batches: int) -> bool:
