@@ -192,8 +192,10 @@ async def test_a_slow_reward_is_checked_on_one_whole_row(probe, monkeypatch):
         seen.add(str(prompt.answer))
         return response.isdigit() and int(response) == prompt.answer
 
-    assert "works with 44:" in await probe(reward, "44", "45", "46")
+    assert await probe(lambda *given: 0.0 * reward(*given), "44", "45", "46") is None
     assert seen == {"44"}
+    assert "works with 44:" in await probe(reward, "44", "45", "46")
+    assert await probe(reward, "44", 45, 46) is None  # one odd row refuses no job
 
 
 async def test_a_reward_that_hangs_delays_the_start_only_by_its_own_limit(start, monkeypatch):

@@ -27,7 +27,7 @@ from torchtitan_rl_ft.task.rewards.weighted import Judged, Term, WeightedRewards
 
 LIMIT_S = 60.0
 """The whole check makes a few hundred calls at most. Only a slow reward reaches this limit, and is
-then tried on only the first row of each set."""
+then tried on only the first row of each set, unless that row shows a mistake."""
 
 REPEATS = 8
 """How often each call of a proof must give the same score again."""
@@ -94,6 +94,9 @@ class RewardProbe:
                 return _ask_for_strings(terms, self._key)
         with contextlib.suppress(_NoScore):
             if not await self._win(rows) and (cause := await self._cause(rows, training)):
+                # The first row alone may be at fault.
+                if self._deadline.expired() and await self._win(rows[1:], every_row=True):
+                    return None
                 return (
                     f"{self._key} scores the reference answer no higher than a wrong one: "
                     f"{describe_prompt(rows[0])} has the answer {rows[0].answer!r:.60} of type "
@@ -112,7 +115,7 @@ class RewardProbe:
 
         for term in terms:
             is_built_in = term.spec in BUILT_IN_REWARDS.keys() - {CODE} and term.weight > 0
-            if is_built_in and not await self._win(rows, term=term):
+            if is_built_in and not await self._win(rows, term=term, every_row=True):
                 return "The built-in reward cannot read it: check data.answer_key"
         for other in probe_texts.with_other_type(rows[0]):
             if await works_with([other]):
@@ -181,15 +184,20 @@ class RewardProbe:
                 )
 
     async def _win(
-        self, rows: Sequence[Prompt], start: str = "", term: Term | None = None
+        self,
+        rows: Sequence[Prompt],
+        start: str = "",
+        term: Term | None = None,
+        every_row: bool = False,
     ) -> list[_Call]:
-        """The first right response that beats its wrong one, and that one. Empty if none does."""
+        """The first right response that beats its wrong one, and that one. Empty if none does.
+        With `every_row`, LIMIT_S does not end the search."""
         for row in rows:
             for texts in probe_texts.pairs(self._codec, row):
                 right, wrong = [await self._call(row, start + text) for text in texts]
                 if right.score(term) > wrong.score(term):
                     return [right, wrong]
-            if self._deadline.expired():
+            if self._deadline.expired() and not every_row:
                 break
         return []
 
