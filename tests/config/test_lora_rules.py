@@ -12,6 +12,7 @@ from torchtitan_rl_ft.config.derived.lora import job_lora, keeps_base_as_referen
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.job.model_identity import record_model
+from torchtitan_rl_ft.job.preflight.checks import all_mistakes
 from torchtitan_rl_ft.job.preflight.rules import lora, unused_keys
 from torchtitan_rl_ft.job.preflight.rules.job import CheckedJob, Machine
 from torchtitan_rl_ft.job.resuming import require_same_model
@@ -60,8 +61,15 @@ def files(tmp_path, monkeypatch):
 )
 def test_an_adapter_of_another_hub_model_is_refused(base, model, is_refused):
     write_adapter(base_model_name_or_path=base)
-    problems = said(FROM, f"--model.hf_assets_path={model}")
-    assert [f"trained on {base}, and the job's" in each for each in problems] == [True] * is_refused
+    new = CheckedJob(job(FROM, f"--model.hf_assets_path={model}"), Machine())
+    assert not list(lora.problems(new))
+
+    def count(messages):
+        return sum(f"trained on {base}, and the job's" in each for each in messages)
+
+    assert count(all_mistakes(new, continues=False).problems) == is_refused
+    resumed = all_mistakes(new, continues=True)
+    assert (count(resumed.problems), count(resumed.warnings)) == (0, is_refused)
 
 
 def test_keys_may_repeat_what_the_adapter_says():

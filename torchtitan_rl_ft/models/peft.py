@@ -109,17 +109,18 @@ def read_config(folder: Path) -> dict[str, Any]:
     return config
 
 
-def require_base(config: dict[str, Any], model: str) -> None:
-    """Raise ModelConfigError if the adapter names another Hub model than `model`. A local path says
+def other_base(config: dict[str, Any], model: str) -> str | None:
+    """Describe the problem if the adapter names another Hub model than `model`. A local path says
     nothing about the weights."""
     base = config.get("base_model_name_or_path")
     are_names = isinstance(base, str) and is_hub_name(base) and is_hub_name(model)
     if are_names and str(base).lower() != model.lower():
-        raise ModelConfigError(
+        return (
             f"the adapter was trained on {base}, and the job's model is {model}: name that base in "
             "model.hf_assets_path. If both have the same weights, change base_model_name_or_path "
             f"in {ADAPTER_FILE}"
         )
+    return None
 
 
 def read_adapter(folder: Path, shapes: Shapes) -> Lora:

@@ -77,6 +77,12 @@ def test_the_teacher_must_end_a_reply_as_the_policy_does(check):
     check("--rollout.stop_token_ids=[3]", code=0)
 
 
+def test_a_run_resumes_with_the_teacher_that_it_has(check, monkeypatch):
+    end_with("teacher", "0", 3)
+    monkeypatch.setattr("torchtitan_rl_ft.job.preflight.checks.holds_run", lambda job: True)
+    assert "ends a reply with '0' (id 3)" in check(code=0)
+
+
 def test_a_chat_model_ends_its_replies_with_the_end_of_its_turn(tmp_path):
     tokenizer = byte_tokenizer()
     turn, text = map(tokenizer.token_to_id, ("<|close|>", "<|endoftext|>"))

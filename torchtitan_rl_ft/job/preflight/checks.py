@@ -95,6 +95,7 @@ TRAINING_MISTAKES = (
     mistakes.narrow_clip,
     mistakes.initial_weights,
     mistakes.inherited_dtype,
+    lora.mistakes,
     optimizing.mistakes,
     evaluation.mistakes,
 )
@@ -168,11 +169,11 @@ def _judged(
     """A mistake that the run already has is only a warning, because a run must resume."""
     report = CheckReport()
     for mistake in (found for rule in rules for found in rule(job)):
-        is_old = continues or _run_has(job.resolved, mistake)
+        is_old = continues or run_has(job.resolved, mistake)
         (report.warnings if is_old else report.problems).append(mistake.text)
     return report
 
 
-def _run_has(job: Resolved, mistake: Mistake) -> bool:
+def run_has(job: Resolved, mistake: Mistake) -> bool:
     earlier = earlier_job(job) or job
     return holds_run(job) and all(earlier.get(key) == job.get(key) for key in mistake.keys)

@@ -20,7 +20,9 @@ from torchtitan_rl_ft.config.derived.sglang_arguments import SGLangArguments
 from torchtitan_rl_ft.config.planning.placement import engine_arguments
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.sections import EngineGroup
-from torchtitan_rl_ft.job.preflight.findings import Finding, refusal
+from torchtitan_rl_ft.job.preflight.checks import run_has
+from torchtitan_rl_ft.job.preflight.findings import Finding, refusal, warning
+from torchtitan_rl_ft.job.preflight.rules.job import Mistake
 from torchtitan_rl_ft.job.preflight.start import Start
 from torchtitan_rl_ft.models.hf_config import ModelConfigError
 from torchtitan_rl_ft.models.platform import sglang_cpu
@@ -40,7 +42,12 @@ def fits_policy(start: Start) -> Iterator[Finding]:
     try:
         problems = list(_too_short(job, group, folder))
         if start.has_model and (problem := _other_tokens(start, folder)):
-            problems.append(problem)
+            if not isinstance(problem, Mistake):
+                problems.append(problem)
+            elif start.downloads or run_has(job, problem):  # a run must resume
+                yield warning(f"{job.where('rl.teacher')}: {problem.text}")
+            else:
+                problems.append(problem.text)
     except ModelConfigError as e:
         problems = [like(e, str(e))]
     for problem in problems:
@@ -70,7 +77,7 @@ def _too_short(job: Resolved, group: EngineGroup, folder: Path) -> Iterator[str]
         )
 
 
-def _other_tokens(start: Start, folder: Path) -> str | None:
+def _other_tokens(start: Start, folder: Path) -> str | Mistake | None:
     """The teacher reads token ids, so its chat template and its further tokens do not matter."""
     from torchtitan_rl_ft.models.tokenizer import load_tokenizer  # slow to import
     from torchtitan_rl_ft.task.data.codec import configured_ends, reply_ends
@@ -92,10 +99,11 @@ def _other_tokens(start: Start, folder: Path) -> str | None:
         )
     theirs = configured_ends(folder, teacher)
     if ours and theirs and theirs.isdisjoint({*ours, *job.sections.rollout.stop_token_ids}):
-        return (
+        return Mistake(
             f"{folder} ends a reply with {_tokens(teacher, theirs)}, and the policy with "
             f"{_tokens(policy, ours)}, so the policy would learn not to stop. Choose another "
-            "teacher, or add the teacher's end token to rollout.stop_token_ids"
+            "teacher, or add the teacher's end token to rollout.stop_token_ids",
+            ("rl.teacher", "rollout.groups", "rollout.stop_token_ids"),
         )
     return None
 

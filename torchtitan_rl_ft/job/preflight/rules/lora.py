@@ -9,11 +9,11 @@ from pathlib import Path
 
 from torchtitan_rl_ft.config.derived.converted_model import adapter_tokenizer
 from torchtitan_rl_ft.config.derived.lora import PATH_KEY, job_lora
-from torchtitan_rl_ft.config.derived.model_folder import preview_folder, source_folder
+from torchtitan_rl_ft.config.derived.model_folder import KEY, preview_folder, source_folder
 from torchtitan_rl_ft.config.errors import ConfigError
-from torchtitan_rl_ft.job.preflight.rules.job import CheckedJob
+from torchtitan_rl_ft.job.preflight.rules.job import CheckedJob, Mistake
 from torchtitan_rl_ft.models.hf_config import ModelConfigError
-from torchtitan_rl_ft.models.peft import read_config, require_base
+from torchtitan_rl_ft.models.peft import other_base, read_config
 
 _REFUSED = {
     "checkpoint.initial_load_path": "name the base in model.hf_assets_path, and an adapter in "
@@ -39,12 +39,19 @@ def problems(job: CheckedJob) -> Iterator[str]:
         yield job.broken(rule, PATH_KEY, "rollout.debug_mode")
 
 
+def mistakes(job: CheckedJob) -> Iterator[Mistake]:
+    if path := job.resolved.get(PATH_KEY):
+        with contextlib.suppress(ModelConfigError, OSError):  # `problems` reports these
+            if text := other_base(read_config(Path(path)), job.resolved.get(KEY)):
+                yield Mistake(f"{job.resolved.where(PATH_KEY)}: {text}", (PATH_KEY, KEY))
+
+
 def _misfits(job: CheckedJob) -> Iterator[str]:
     """A hub model is compared with the adapter when it is fetched."""
     resolved = job.resolved
     try:
         if path := resolved.get(PATH_KEY):
-            require_base(read_config(Path(path)), resolved.sections.model.hf_assets_path)
+            read_config(Path(path))
     except (ModelConfigError, OSError) as e:
         yield f"{resolved.where(PATH_KEY)}: {e}"
         return
