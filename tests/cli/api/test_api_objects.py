@@ -277,6 +277,35 @@ def test_an_edit_changes_the_digests_of_what_it_affects(script, send, old, new, 
     assert [name for name in NAMES if objects.source_of(name) != before[name]] == changed
 
 
+WITH_PYTHONS_CODE = """
+import contextlib, statistics
+
+WEIGHT, DIGITS = 1, 2
+
+class weighted(contextlib.ContextDecorator):
+    def __init__(self, weight): self.weight = weight
+
+@contextlib.contextmanager
+def rounding(digits): yield "down"
+
+class Grader:
+    _combine = staticmethod(statistics.mean)
+
+    @weighted(WEIGHT)
+    @rounding(DIGITS)
+    def __call__(self, completions): return self._combine(completions)
+"""
+
+
+@pytest.mark.parametrize(
+    ("old", "new"), [("mean", "median"), ("1, 2", "3, 2"), ("1, 2", "1, 3"), ("down", "up")]
+)
+def test_pythons_own_code_hides_no_edit(script, old, new):
+    texts = WITH_PYTHONS_CODE, WITH_PYTHONS_CODE, WITH_PYTHONS_CODE.replace(old, new)
+    a, b, c = (Contents("", script(text).Grader()).digest for text in texts)
+    assert a == b != c
+
+
 def test_a_model_is_digested_by_its_weights(script):
     text = "import torch; torch.manual_seed({}); model = torch.nn.Linear(2, 2).bfloat16()"
     a, b, c = (Contents("", script(text.format(seed)).model).digest for seed in (0, 0, 1))

@@ -13,6 +13,8 @@ import io
 import pickle
 import re
 import sys
+from collections.abc import Iterator
+from contextlib import AsyncContextDecorator, ContextDecorator
 from dataclasses import MISSING, Field, is_dataclass
 from enum import Enum
 from pathlib import PurePath
@@ -145,6 +147,7 @@ class Contents:
                 value.__code__.co_name,
                 vars(value)["__wrapped__"],
                 {**getattr(value, "registry", {})},
+                *_context_managers(value),
             ]
         if type(value) is functools.partial:
             *call, attributes = value.__reduce__()[2]  # `vars` would change its pickle
@@ -240,11 +243,20 @@ def _is_pythons_wrapper(function: FunctionType) -> bool:
     return "__wrapped__" in vars(function) and _is_pythons(function) and not importable(function)
 
 
+def _context_managers(wrapper: FunctionType) -> Iterator[Any]:
+    """Those that it enters. One that `contextmanager` has made is given as its call."""
+    for each in (cell.cell_contents for cell in wrapper.__closure__ or ()):
+        if isinstance(each, ContextDecorator | AsyncContextDecorator):
+            is_made = is_standard(type(each).__module__)
+            yield [getattr(each, name) for name in ("func", "args", "kwds")] if is_made else each
+
+
 def _is_written(name: str, attribute: Any) -> bool:
     """Whether the user has given a class this attribute, and not Python."""
     function = inspect.unwrap(attribute) if isinstance(attribute, _METHODS) else None
     if isinstance(function, FunctionType):
-        return not _is_pythons(function) and "__annotate" not in name
+        is_chosen = not name.endswith("_") and importable(function)  # such as statistics.mean
+        return is_chosen or (not _is_pythons(function) and "__annotate" not in name)
     return not _INTERNAL.fullmatch(name)
 
 
