@@ -66,10 +66,14 @@ def test_the_scripts_threads_children_files_and_loggers_work(project):
     assert found == {"Grader": 7} and "is closed" not in project.said
 
 
-@pytest.mark.parametrize("wait", ["time.sleep(600)", "re.match('(a*)*b', 'a' * 99)"])
+@pytest.mark.parametrize("wait", ["time.sleep(600)", "re.match('(a*)*b', 'a' * 99)", "retried()"])
 def test_the_call_returns_although_a_reward_is_stuck(project, wait):
     script = f"""
         import re, time
+        def retried():
+            for _ in range(2):
+                try: time.sleep(600)
+                except: pass
         def stuck(prompt, response): {wait}
         scores(stuck, rl__reward_timeout_s=0.2, environment__outage_timeout_s=0.2)
     """

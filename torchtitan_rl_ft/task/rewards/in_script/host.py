@@ -25,6 +25,9 @@ from torchtitan_rl_ft.task.plugins.workers.child import Json, ParentChannel
 from torchtitan_rl_ft.task.rewards.in_script.pool import SOCKET
 from torchtitan_rl_ft.task.rewards.worker import Functions, RewardWorker, close_all, refusal
 
+AGAIN_S = 2.0
+"""How long an abandoned call may clean up. It may also have caught the exception."""
+
 _STOPPING = {"error": "the script is stopping", "transient": True, "blameless": True}
 
 
@@ -59,6 +62,7 @@ class RewardHost:
         self._selector.register(self._listener, selectors.EVENT_READ)
         self._pid, self._imports = os.getpid(), _Imports()
         self._deadline_s: float | None = None  # of the running call
+        self._spared_until_s = 0.0
         self._shared: dict[int, RewardWorker] = {}  # of the files that the job has imported
 
     def serve(self, timeout_s: float) -> None:
@@ -77,10 +81,10 @@ class RewardHost:
     def abandon(self, _: int, frame: FrameType | None) -> None:
         """A signal handler for when the job has ended. It ends a call that is late, so that `run`
         can return."""
-        if self._deadline_s is not None and (
-            self.is_stopping or time.monotonic() > self._deadline_s
-        ):
-            self.is_stopping, self._deadline_s = True, None
+        if self._deadline_s is None or (now_s := time.monotonic()) < self._spared_until_s:
+            return
+        if self.is_stopping or now_s > self._deadline_s:
+            self.is_stopping, self._spared_until_s = True, now_s + AGAIN_S
             stack = "".join(traceback.format_stack(frame))
             print(f"The job has ended, and its reward is still at:\n{stack}", file=sys.stderr)
             raise _Abandoned
@@ -126,6 +130,7 @@ class RewardHost:
             finally:
                 self._deadline_s = None
         except _Abandoned:
+            self._deadline_s = None  # it may have been raised in that `finally`
             return _STOPPING
 
     def _answer(self, connection: _Connection, request: Json) -> Json:
