@@ -178,6 +178,14 @@ def test_the_reward_of_the_checkpoint_may_return():
     resume()
 
 
+def test_a_reward_that_was_allowed_to_evaluate_may_not_train():
+    REWARDS["code"]()
+    resume(COMPLETE, ALLOW)
+    assert "another reward" in refusal()
+    resume(ALLOW)
+    resume()
+
+
 def fail_in(call):
     with pytest.raises(Exception), failed_code.noting(configured()):  # noqa: B017
         call()

@@ -267,6 +267,8 @@ class Resume:
         """Against the reward that has trained the checkpoint. Empty if the user has already allowed
         this one to go on from there, or if the job trains from the initial model again."""
         trainer, *later = self._past[self._trainer_of(self.saved_step) :]
+        if self.earlier.get("training.steps") <= self.saved_step:
+            later = []  # the last job was only allowed to evaluate
 
         def against(earlier: Experiment) -> list[Change]:
             found = self._differences(earlier)
