@@ -13,8 +13,9 @@ from torchtitan_rl_ft.base.run_folder import job_inputs
 from torchtitan_rl_ft.config.derived.plugin_spec import PluginSpec, reward_specs, split_library
 from torchtitan_rl_ft.config.errors import listed
 from torchtitan_rl_ft.config.loading.file_paths import marked_values
-from torchtitan_rl_ft.config.markers import PLUGIN
+from torchtitan_rl_ft.config.markers import PLUGIN, SHAPES_REWARD
 from torchtitan_rl_ft.config.resolve import Resolved
+from torchtitan_rl_ft.config.schema.keys import load_schema
 from torchtitan_rl_ft.task.plugins import history, kept_code, objects, script_mark
 from torchtitan_rl_ft.task.plugins.sources import Sources, written_mark
 
@@ -76,7 +77,7 @@ def keep(job: Resolved, code: Sources | None, inputs: Path, earlier: Path | None
         say(f"this job runs other code than the last one: {listed(changed)}")
     for key, named in plugins(job).items():
         used = {path for spec in named for path in code.imported[code.add(spec)]}
-        if key.startswith(("rl.reward", "rl.filter", "environment.")) and used & {*changed}:
+        if key in load_schema().marked(SHAPES_REWARD) and used & {*changed}:
             # Its fingerprint covers only the files that the keys name.
             history.forget(job.run_folder.plugin_history)
 
