@@ -100,7 +100,7 @@ def resumed(observed: Job) -> Job:
     """The same run after its second job, so the tests of the first one come before."""
     path = observed.folder.path.parent
     (path / "task/base.py").write_text("BASE = 9")
-    ahead = ("--rl.mode", "async", "--rl.max_policy_age", "2")
+    ahead = ("--rl.mode", "async", "--rl.max_policy_age", "2", "--recovery.allow_changes")
     start(observed, path, *TASK, "--training.steps", str(2 * STEPS), *ahead)
     assert observed.end() == ExitCode.DONE, observed.story()
     return observed

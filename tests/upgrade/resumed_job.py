@@ -14,9 +14,9 @@ class Resumed:
     steps: int
 
 
-def resume(workspace):
+def resume(workspace, *first_keys):
     """Resume, lose two roles, stop at SIGTERM, then finish with the session that was kept."""
-    workspace.start_job()
+    workspace.start_job(*first_keys)
     workspace.wait_for(
         lambda: workspace.step() > 8 and workspace.metrics()[-1]["participants"] == 2
     )

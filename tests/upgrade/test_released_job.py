@@ -130,7 +130,7 @@ class TestDataJob(ResumedDataJob):
         that filter."""
         file = workspace.path / "job.toml"
         file.write_text(file.read_text().replace('filter = "reward:crash_on_one_prompt"', ""))
-        return resume(workspace)
+        return resume(workspace, "--recovery.allow_changes")
 
     def test_the_quarantined_prompt_is_trained(self, workspace, job):
         assert 6 in {sample.prompt["index"] for sample in samples_of(workspace, job)}
