@@ -53,7 +53,7 @@ def peaks(found):
     ("case", "graphs"),
     [
         (varied(f"qwen3-4b:2 {LORA} {WITHOUT_GRADIENTS}", sm=86), 2),
-        pytest.param(varied(SHARDED), 1, marks=pytest.mark.ci),
+        (varied(SHARDED), 1),
     ],
     ids=["lora", "selective"],
 )

@@ -46,7 +46,7 @@ def used_a_snapshot(job):
 @pytest.mark.parametrize(
     ("keys", "gpus"),
     [
-        pytest.param(SEPARATE, 3, id="separate", marks=pytest.mark.ci),
+        pytest.param(SEPARATE, 3, id="separate"),
         pytest.param(COLOCATED | FSDP, 4, id="colocated_fsdp"),
     ],
 )

@@ -38,7 +38,7 @@ def allocator_failed(job):
     return any("CUDA out of memory. Tried to allocate" in log.read_text() for log in logs)
 
 
-@pytest.mark.parametrize("ranks", [pytest.param(1, marks=pytest.mark.ci), 2])
+@pytest.mark.parametrize("ranks", [1, 2])
 def test_a_group_halves_its_micro_batches_and_trains_the_same_weights(tmp_path, ranks):
     """Only the last rank runs out, so it has to abort the collective in which another waits."""
     keys = {"training.local_batch_size": 128, "rl.groups_per_step": 64 * ranks}

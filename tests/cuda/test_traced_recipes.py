@@ -10,10 +10,10 @@ from benchmarks.gpu_traces import CASES, COUNTERS, IMAGES, RECIPES, aims_of, fig
 RESULT = ROOT / "benchmarks/results/gpu_traces.json"
 STORED = json.loads(RESULT.read_text())["figures"]["jobs"]
 RENEW = f"if that is intended, run `python -m benchmarks.gpu_traces --out {RESULT}`"
-IN_CI = ["guide", "qwen3_8b_math.toml", "Qwen3-4B with LoRA", "Qwen3-8B with LoRA"]
+COMMON = ["guide", "qwen3_8b_math.toml", "Qwen3-4B with LoRA", "Qwen3-8B with LoRA"]
 LARGE = ["qwen3_32b_math.toml", "qwen3_235b_a22b_math.toml"]
 WRAPPED = ["qwen3_5_35b_a3b_math.toml", "glm_4_7_flash_math.toml"]
-OTHERS = [name for name in CASES if name not in IN_CI + LARGE + WRAPPED]
+OTHERS = [name for name in CASES if name not in COMMON + LARGE + WRAPPED]
 
 
 def test_every_gpu_recipe_has_a_stored_trace_that_meets_the_aims():
@@ -27,7 +27,7 @@ def test_every_gpu_recipe_has_a_stored_trace_that_meets_the_aims():
 @pytest.mark.timeout(3600)  # a step of Qwen3.5 launches 3.4 million kernels
 @pytest.mark.parametrize(
     "names",
-    [pytest.param(IN_CI, marks=pytest.mark.ci), OTHERS, LARGE, WRAPPED],
+    [COMMON, OTHERS, LARGE, WRAPPED],
     ids=["common", "others", "large", "wrapped"],
 )
 def test_a_rank_fits_its_estimate_and_makes_the_stored_calls(trace, names):

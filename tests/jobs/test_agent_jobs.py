@@ -107,7 +107,6 @@ def test_a_verifiers_environment(tmp_path):
         assert replayed_turns(job, keys) == 0
 
 
-@pytest.mark.ci
 def test_a_skyrl_environment(tmp_path):
     (tmp_path / "twice.py").write_text(SKYRL)
     keys = {

@@ -136,7 +136,6 @@ def kill_at_work(job, slot, step):
     job.wait_event(Kind.MOVE, subject=name)
 
 
-@pytest.mark.ci
 def test_killing_the_teacher_and_the_judge_changes_no_bit(tmp_path):
     """The longest samples fill the teacher's context, and it reads them in several chunks."""
     teacher = make_tiny_model(tmp_path / "teacher", 1, TinySpec(hidden_size=128, max_positions=19))

@@ -23,8 +23,7 @@ KEYS = {
     "qwen3_5_moe_text": "--lora.rank=4",
     "gemma4-moe": "--activation_checkpoint.mode=selective",
 }
-MARKS = {"glm4_moe_lite": pytest.mark.ci}
-CASES = [pytest.param(v, marks=MARKS.get(v, ())) for v in (*WITH_EXPERTS, "gemma4", "qwen3_vl")]
+CASES = [*WITH_EXPERTS, "gemma4", "qwen3_vl"]
 
 
 @pytest.mark.parametrize("variant", CASES)

@@ -19,9 +19,7 @@ from torchtitan_rl_ft.weights.export.adapters import beside
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(900)]
 
 
-@pytest.mark.parametrize(
-    "family", [pytest.param(f, marks=[pytest.mark.ci] * (f == "idefics3")) for f in FAMILIES]
-)
+@pytest.mark.parametrize("family", FAMILIES)
 def test_kills_change_no_bit_of_the_weights(tmp_path, family):
     config = write_job(tmp_path, family, masks=True)
     with ImageJob(tmp_path / "calm", config, "--rollout.weight_transport disk") as calm:

@@ -44,7 +44,6 @@ def compute_score(solution_str, ground_truth):
 """
 
 
-@pytest.mark.ci
 @pytest.mark.timeout(600)
 def test_a_run_follows_its_gpus_through_kills_and_preemptions(tmp_path):
     """The job of `torchtitan init`, with the tiny model, in the layouts for one, two and three

@@ -49,7 +49,6 @@ def exported(folder):
     return weights
 
 
-@pytest.mark.ci
 def test_a_host_that_is_lost_in_mid_upload_leaves_no_trace(tmp_path, server):
     with GatedJob(tmp_path / "calm", SMALL) as job:
         expected = result(start(job))

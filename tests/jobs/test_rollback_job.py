@@ -51,7 +51,6 @@ def saved_steps(job):
     return sorted(int(p.name.split("-")[1]) for p in job.folder.path.glob("checkpoint/step-*"))
 
 
-@pytest.mark.ci
 def test_a_rolled_back_run_ends_with_the_same_weights(tmp_path):
     (tmp_path / "skipping.py").write_text(
         "def keep(prompt, rewards):\n    return None if prompt.index % 5 else 'fifth'\n"

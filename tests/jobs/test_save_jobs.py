@@ -62,7 +62,6 @@ def snapshot_bytes(pid):
     return held
 
 
-@pytest.mark.ci
 def test_kills_repeat_at_most_one_step_and_the_snapshot_ends_with_its_job(tmp_path):
     with GatedJob(tmp_path / "killed", f"{LONE} --checkpoint.async_mode async") as job:
         job.allow_half_of(2)

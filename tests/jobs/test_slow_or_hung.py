@@ -91,7 +91,6 @@ def test_a_hung_group_is_killed_and_its_healthy_or_slow_peer_lives(job):
     assert all(e.data["restarted"] for e in job.events(Kind.HEAL))
 
 
-@pytest.mark.ci
 def test_a_group_that_stalls_is_left_out_and_returns_without_a_restart(job):
     start(job, {"fault_tolerance.process_group_timeout_ms": 15_000})
     train(job, 2, steps=4)

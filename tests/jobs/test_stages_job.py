@@ -14,7 +14,7 @@ from torchtitan_rl_ft.base.exit_codes import ExitCode
 from torchtitan_rl_ft.base.run_folder import RunFolder
 from torchtitan_rl_ft.reports.responses import kept_steps, read_responses, step_file
 
-pytestmark = [pytest.mark.extended, pytest.mark.ci, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(900)]
 
 ALLOW = "--recovery.allow_changes"
 BORDER = 1

@@ -136,7 +136,6 @@ def test_parts_die_in_a_pause_and_the_run_resumes_after_too_long_a_one(tmp_path,
         assert weights(job) == calm_weights
 
 
-@pytest.mark.ci
 @needs_cc
 def test_outages_at_the_start_and_in_any_phase_of_a_sharded_async_job(tmp_path):
     keys = """

@@ -37,7 +37,6 @@ def job(tmp_path):
         yield job
 
 
-@pytest.mark.ci
 def test_a_colocated_group_tries_everything_and_its_resume_remembers(job):
     keys = *KEYS, *LONE, *IMPATIENT, "--rollout.placement", "colocated"
     rules = {"step": 2, "tokens": 20}, {"step": 3, "tokens": 0, "unless_checkpointed": True}

@@ -46,7 +46,6 @@ def start(job, *keys):
     job.wait_until_ready()
 
 
-@pytest.mark.ci
 @pytest.mark.timeout(500)
 def test_wrong_engines_leave_no_trace(tmp_path):
     lines = [f"corrupt {who} logits with {how} in step {n}" for n, (who, how) in FAULTS.items()]

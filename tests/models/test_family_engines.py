@@ -25,7 +25,6 @@ COLOCATED = ("gemma4-moe", "glm4_moe_lite", "qwen2_5_vl", "qwen3_5_moe")
 """These engines also free their weights before an update. They cannot start warm, so they are
 slower, and import only the modules of their own model."""
 
-MARKS = {"gemma4-moe": pytest.mark.ci}  # SGLang alone would keep its first router scale
 
 
 def released(folder, variant):
@@ -45,7 +44,7 @@ def after_a_save(folder, variant):
 
 MODEL_TYPES = {name: x["model_type"] for name, x in (CONFIGS | hf_models.VARIANTS).items()}
 MODEL_TYPES["qwen3_moe"] = "qwen3_moe"
-CASES = [pytest.param(name, released, marks=MARKS.get(name, ())) for name in MODEL_TYPES]
+CASES = [(name, released) for name in MODEL_TYPES]
 SAVED = ("gemma3", "gemma4-moe", "glm4_moe", "ministral", "qwen3_5_moe_text")
 CASES += [(name, after_a_save) for name in SAVED]
 

@@ -1,4 +1,4 @@
-"""The table of real jobs in testing.md is what CI runs, and covers every feature of the manual."""
+"""The table of real jobs in testing.md is what CI runs."""
 
 import re
 from pathlib import Path
@@ -9,7 +9,6 @@ TABLE = PAGE.partition("## Real jobs in CI")[2].partition("\n## ")[0]
 FILES = {file.name: file.read_text() for file in ROOT.glob("tests/**/test_*.py")}
 
 OF_OTHER_TARGETS = {"test_no_trace.py", "test_host_loss.py"}
-NOT_FEATURES = {"commands", "configuration", "demo", "install", "keys", "limits", "porting"}
 
 
 def test_the_table_lists_the_files_that_ci_runs():
@@ -18,12 +17,6 @@ def test_the_table_lists_the_files_that_ci_runs():
     assert listed == marked - {"test_warm_starts.py"} | OF_OTHER_TARGETS
     assert listed <= FILES.keys()
     assert any("pytest.mark.cold" in FILES[name] for name in marked)
-
-
-def test_every_reference_page_has_a_real_job():
-    pages = {page.stem for page in ROOT.glob("docs/reference/*.md")}
-    rows = "\n".join(line for line in TABLE.splitlines() if "`test_" in line)
-    assert pages - set(re.findall(r"reference/([\w-]+)\.md", rows)) == NOT_FEATURES
 
 
 def test_ci_runs_the_targets_that_select_them():

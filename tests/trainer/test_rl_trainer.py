@@ -554,7 +554,6 @@ def test_the_cases_that_fork(tmp_path):
 
 
 @pytest.mark.extended
-@pytest.mark.ci
 @pytest.mark.timeout(300)
 def test_the_cases_on_a_null_gpu(tmp_path):
     run_cases(__file__, "gpu_*", tmp_path, **computing.environment())
