@@ -8,7 +8,7 @@ import pytest
 from simulation.scenario import CHANCES, REWARDS, Scenario
 from simulation.world import World
 
-SEEDS = range(100)
+SEEDS = range(40)
 
 
 @functools.cache

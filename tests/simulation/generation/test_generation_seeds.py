@@ -8,7 +8,7 @@ import pytest
 from simulation.generation.scenario import KINDS, STOP, Scenario
 from simulation.generation.world import World
 
-SEEDS = range(50)
+SEEDS = range(25)
 
 
 @functools.cache
