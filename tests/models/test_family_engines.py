@@ -26,7 +26,6 @@ COLOCATED = ("gemma4-moe", "glm4_moe_lite", "qwen2_5_vl", "qwen3_5_moe")
 slower, and import only the modules of their own model."""
 
 
-
 def released(folder, variant):
     if variant == "qwen3_moe":
         return make_moe(folder)

@@ -87,8 +87,14 @@ def model(tmp_path):
 
 
 @pytest.fixture
-async def nodes(tmp_path, model, monkeypatch):
-    made, agents, weights = {}, {}, WeightsSection(ucx_devices="lo", stall_timeout_s=2.0)
+def stall_s():
+    """Longer than a busy machine keeps a sender waiting."""
+    return LIMIT_S / 2
+
+
+@pytest.fixture
+async def nodes(tmp_path, model, monkeypatch, stall_s):
+    made, agents, weights = {}, {}, WeightsSection(ucx_devices="lo", stall_timeout_s=stall_s)
     monkeypatch.setattr(agent, "load", lambda *_: None)
     monkeypatch.setattr(agent, "make", lambda _, name, __: FakeAgent(made[name], agents))
     async with contextlib.AsyncExitStack() as stack:
@@ -145,6 +151,7 @@ async def test_chunks_that_a_sender_gains_meanwhile_do_not_delay_its_write(nodes
     assert POLICY.is_in((await b.receive(POLICY, a)).path) and len(a.pinned) == 1
 
 
+@pytest.mark.parametrize("stall_s", [2.0])
 @pytest.mark.parametrize("patient", [False, True])
 async def test_another_registration_is_no_stall(nodes, monkeypatch, patient):
     """The sender begins to register a second buffer between a receiver's `Register` and `Send`."""
@@ -267,7 +274,7 @@ async def test_chunks_can_be_requested_as_a_mask(nodes):
         assert (copy.problem, copy.chunks) == ("", chunks)
 
 
-@pytest.mark.parametrize("writes", [3, None])
+@pytest.mark.parametrize(("writes", "stall_s"), [(3, 2.0), (None, LIMIT_S / 2)])
 async def test_every_piece_of_a_batch_is_hashed(nodes, monkeypatch, writes):
     """Also those of the unfinished batch of a sender that stalls after a few writes."""
     a, b, _ = nodes
@@ -302,6 +309,7 @@ async def test_no_proof_comes_from_damaged_bytes(nodes, tmp_path, model, damaged
     await a.upload(policy)
     await b.upload(policy, own := policy.all_chunks[::2])
     copy = await b.receive(policy, a)
+    assert not copy.problem
     tensor = policy.manifest.chunks[1 if damaged == "received" else 0].tensor
     if damaged == "recycled":
         old.write(b.file(policy), own)
