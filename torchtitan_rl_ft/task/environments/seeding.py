@@ -11,6 +11,8 @@ from importlib.machinery import ModuleSpec, PathFinder
 from operator import attrgetter
 from typing import Any, NamedTuple
 
+from torchtitan_rl_ft.task.plugins.forks import inheritance
+
 
 class _Functions(NamedTuple):
     seed: str
@@ -54,8 +56,9 @@ def seed(*key: int) -> None:
 
 
 def hash_seed() -> str:
-    """Stands for the seed that orders this process's sets. Empty for PYTHONHASHSEED=0."""
-    return str(hash("seed")) if sys.flags.hash_randomization else ""
+    """Stands for the seed that orders this process's sets. It is empty, as in an episode that
+    records none, only for a worker's default of PYTHONHASHSEED=0. A script has no such default."""
+    return str(hash("seed")) if sys.flags.hash_randomization or inheritance.current else ""
 
 
 def save() -> dict[str, Any]:
