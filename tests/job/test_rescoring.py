@@ -12,7 +12,7 @@ from upgrade.releases import SEVENTH
 
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import resolve
-from torchtitan_rl_ft.job.rescoring import changed_reward
+from torchtitan_rl_ft.job.rescoring import changed_reward, check_scores
 from torchtitan_rl_ft.job.resuming import Resume
 
 REWARD = """
@@ -43,7 +43,7 @@ def check(tmp_path, monkeypatch):
         Path("own.py").write_text(REWARD.format(colour=colour, width=width))
         usual = "--data.path=rows.jsonl", "--rl.reward=own.py:colour,own.py:Width"
         job = resolve(["--job.config_file=job.toml", *usual, "--training.steps=4", *keys])
-        Resume(job).check_scores((warnings := []).append)
+        check_scores(job, Resume(job).step_to_rescore(), (warnings := []).append)
         return warnings
 
     return check

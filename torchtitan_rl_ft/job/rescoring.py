@@ -25,6 +25,7 @@ from torchtitan_rl_ft.config.derived.set_rewards import job_reward_specs
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.job.preflight.inputs import opened
+from torchtitan_rl_ft.job.resuming import ALLOW, start_over
 from torchtitan_rl_ft.journal.errors import JournalError
 from torchtitan_rl_ft.journal.reach import Reach
 from torchtitan_rl_ft.journal.read_only import read_journal
@@ -73,6 +74,17 @@ class _Place(NamedTuple):
     @property
     def stored(self) -> float:
         return self.group.scores[self.function][self.sample]
+
+
+def check_scores(job: Resolved, step: int, warn: Callable[[str], None]) -> None:
+    """Refuse a run that is complete at `step`, if the reward no longer gives its stored scores.
+    This calls the user's code. Raises ConfigError, OSError."""
+    if change := changed_reward(job, step, warn):
+        raise ConfigError(
+            f"the run in {job.run_folder.path} is complete, and was trained with another "
+            f"reward: {change}, so something that it reads has changed. {start_over(job)}. "
+            f"To get that run's result, set {ALLOW}"
+        )
 
 
 def changed_reward(job: Resolved, step: int, warn: Callable[[str], None]) -> str:

@@ -12,7 +12,7 @@ import os
 import pickletools
 import shlex
 import tempfile
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal, cast
 
@@ -183,20 +183,9 @@ class Resume:
         if problems := problems or [*self._ownership_problems()][:1]:
             raise ConfigError(problems)
 
-    def check_scores(self, warn: Callable[[str], None]) -> None:
-        """Refuse a complete run whose stored scores the reward no longer gives. This calls the
-        user's code. Raises ConfigError, OSError."""
-        job = self._job
-        if job.get(ALLOW) or not (self._sealed_step and (step := self._final_step())):
-            return
-        from torchtitan_rl_ft.job.rescoring import changed_reward  # slow to import
-
-        if change := changed_reward(job, step, warn):
-            raise ConfigError(
-                f"the run in {job.run_folder.path} is complete, and was trained with another "
-                f"reward: {change}, so something that it reads has changed. {_start_over(job)}. "
-                f"To get that run's result, set {ALLOW}"
-            )
+    def step_to_rescore(self) -> int:
+        """The last step of a complete run whose scores the reward must still give, or 0."""
+        return 0 if self._job.get(ALLOW) or not self._sealed_step else self._final_step()
 
     def find_stage(self) -> None:
         """Open the data if it may be that of another stage. `check` does so too."""
@@ -335,7 +324,7 @@ class Resume:
         if changes := self._changes_to_reward():
             yield (
                 f"{run} was trained up to step {saved} with another reward, without this job's "
-                f"{self._named(changes)}. {_start_over(job)}. To continue from those weights, set "
+                f"{self._named(changes)}. {start_over(job)}. To continue from those weights, set "
                 f"{ALLOW}"
             )
 
@@ -443,7 +432,8 @@ class Resume:
         return ", ".join(f"{name} = {of['now']!r} (was {of['was']!r})" for name, of in found)
 
 
-def _start_over(job: Resolved) -> str:
+def start_over(job: Resolved) -> str:
+    """The remedy for a run that was trained with a wrong reward."""
     command = shlex.join(["torchtitan", "rollback", str(job.run_folder.path), "--to-step", "0"])
     return f"To start over, change {job.where('job.dump_folder')}, or run `{command}`"
 

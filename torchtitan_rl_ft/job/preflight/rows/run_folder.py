@@ -86,7 +86,7 @@ def resume(start: Start) -> Iterator[Finding]:
     if start.is_real:
         with _naming_mirror(job):
             (found := resuming.Resume(job, start.code)).check()
-            yield from warnings_of(found.check_scores)
+            yield from _rescore(job, found)
         return
     if job.get(TRANSPORT) == "auto":  # the run has stored what that became, which is no change
         job = job.with_choice(TRANSPORT, resuming.earlier_job(job).get(TRANSPORT), "as before")
@@ -104,10 +104,17 @@ def resume(start: Start) -> Iterator[Finding]:
             found.check(source, data="never" if start.quick else "always")
         if not start.quick:
             with _naming_mirror(job):
-                yield from warnings_of(found.check_scores)
+                yield from _rescore(job, found)
     yield fact(f"`torchtitan run` would resume {found.position()}")
     yield from (fact(f"it would resume with {change}") for change in found.changes())
     yield from map(fact, found.consequences())
+
+
+def _rescore(job: Resolved, found: resuming.Resume) -> Iterator[Finding]:
+    if step := found.step_to_rescore():
+        from torchtitan_rl_ft.job.rescoring import check_scores  # slow to import
+
+        yield from warnings_of(lambda warn: check_scores(job, step, warn))
 
 
 @contextlib.contextmanager
