@@ -54,7 +54,7 @@ class SubmittedJob(EndlessJob):
             *("--job.dump_folder", str(self.folder.path), "--cluster.launcher", "ray"),
             *("--data.path", "data.jsonl", "--rl.reward", "reward.py:score"),
             *("--training.steps", "100000", "--rl.eval_interval", "0", "--rollout.engines", "1"),
-            *("--fault_tolerance.replica_groups", str(groups)),
+            *("--fault_tolerance.replica_groups", str(groups), "--recovery.allow_changes"),
         )
         self.wait_event(Kind.RUN, 1 + sum(e.phase != "end" for e in self.events(Kind.RUN)))
         self.wait_steps(groups=groups)
