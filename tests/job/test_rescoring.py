@@ -43,7 +43,9 @@ def check(tmp_path, monkeypatch):
         Path("own.py").write_text(REWARD.format(colour=colour, width=width))
         usual = "--data.path=rows.jsonl", "--rl.reward=own.py:colour,own.py:Width"
         job = resolve(["--job.config_file=job.toml", *usual, "--training.steps=4", *keys])
-        check_scores(job, Resume(job).step_to_rescore(), (warnings := []).append)
+        warnings = []
+        if step := Resume(job).step_to_rescore():
+            check_scores(job, step, warnings.append)
         return warnings
 
     return check

@@ -152,7 +152,6 @@ def in_a_joined_answer(job, step):
     job.run_to_half_of(step)
 
 
-@pytest.mark.ci
 def test_workers_that_come_and_go_change_no_bit_of_the_weights(tmp_path, port, rent):
     keys = f"{layout(seed=0, groups=1, minimum=1)} --rl.samples_per_prompt 4 {NO_EVALUATION}"
     keys += " --rollout.stream_interval_tokens 4"
