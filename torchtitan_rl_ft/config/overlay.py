@@ -123,7 +123,7 @@ def _replaced(config: Any, values: dict[str, Any]) -> Any:
     missing = [key for key in values if key not in known]
     if missing:
         raise ValueError(f"{type(config).__qualname__} has no {missing[0]!r}")
-    hints = typing.get_type_hints(type(config), include_extras=True)
+    hints = typing.get_type_hints(type(config))
     return dataclasses.replace(config, **{k: _built(hints[k], v) for k, v in values.items()})
 
 
