@@ -10,6 +10,7 @@ from config_jobs import job
 
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.overlay import ADDED, apply, read_values
+from torchtitan_rl_ft.config.sections import EngineGroup
 from torchtitan_rl_ft.models.platform import torchtitan_cpu
 
 torchtitan_cpu.install()
@@ -282,3 +283,8 @@ def test_our_own_config_takes_every_key(tmp_path: Path) -> None:
         missing = set(section.keys) - set(found[name]) - {"param_groups"}
         missing = {key for key in missing if f"{name}.{key}" not in ADDED}
         assert missing <= (policy_keys if name == "activation_checkpoint" else set()), name
+
+
+def test_the_tables_of_a_key_with_markers_become_objects(tmp_path):
+    config = overlaid(tmp_path, '[[rollout.groups]]\nname = "own"\nengines = 2\n')
+    assert config.rollout.groups == [EngineGroup(name="own", engines=2)]
