@@ -27,5 +27,7 @@ def trained_responses(folder):
         for key, values in columns.items():
             given = [value for value in values if value is not None]
             assert (fmean(given) if given else None) == pytest.approx(row[key], abs=1e-5), key
-        found += [(r.step, r.epoch, r.row, r.sample, r.prompt, r.turns(), r.reward) for r in kept]
+        for r in kept:
+            turns = [turn for sequence in r.turns() for turn in sequence]
+            found.append((r.step, r.epoch, r.row, r.sample, r.prompt, turns, r.reward))
     return sorted(found, key=lambda response: response[:4])

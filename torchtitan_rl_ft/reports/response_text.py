@@ -35,10 +35,21 @@ def response_lines(
         kept.dropped,
     ]
     yield printable(f"{title}: {'; '.join(filter(None, facts))}")
-    texts = [("prompt", kept.prompt)]
-    texts += [("response" if own else "observed", text) for own, text in kept.turns()]
+    first, *later = kept.turns()
+    for number, ((_, prompt), *turns) in enumerate([[(False, kept.prompt), *first], *later], 1):
+        if later:
+            yield f"  sequence {number} of {len(later) + 1}"
+        texts = [("response" if own else "observed", text) for own, text in turns]
+        yield from _labelled([("prompt", prompt), *texts], full, around)
     if kept.answer is not None:
-        texts.append(("answer", json.dumps(kept.answer, ensure_ascii=False)))
+        yield from _labelled(
+            [("answer", json.dumps(kept.answer, ensure_ascii=False))], full, around
+        )
+
+
+def _labelled(
+    texts: list[tuple[str, str]], full: bool, around: re.Pattern[str] | None
+) -> Iterator[str]:
     for label, text in texts:
         limit = RESPONSE_CHARS if label == "response" else PROMPT_CHARS
         shown = 0

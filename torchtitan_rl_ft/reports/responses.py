@@ -39,6 +39,7 @@ class KeptResponse(msgspec.Struct, kw_only=True):
     prompt: str
     response: str
     observations: list[tuple[int, int]] = []
+    sequences: list[int] | msgspec.UnsetType = msgspec.UNSET
     answer: Any = None
     dropped: str | None = None
     batch_digest: str = ""
@@ -49,10 +50,16 @@ class KeptResponse(msgspec.Struct, kw_only=True):
         fields = msgspec.structs.asdict(self).items()
         return {k: v for k, v in fields if k != "thumbnails" and v is not msgspec.UNSET}
 
-    def turns(self) -> list[tuple[bool, str]]:
-        """The parts of `response`, each with whether the model wrote it."""
+    def turns(self) -> list[list[tuple[bool, str]]]:
+        """The parts of `response` in each sequence, each with whether the model wrote it. A later
+        sequence begins with its prompt."""
         edges = itertools.pairwise([0, *itertools.chain(*self.observations), len(self.response)])
-        return [(i % 2 == 0, self.response[a:b]) for i, (a, b) in enumerate(edges)]
+        starts, sequences = set(self.sequences or ()), [[]]
+        for i, (a, b) in enumerate(edges):
+            if i % 2 and a in starts:
+                sequences.append([])
+            sequences[-1].append((i % 2 == 0, self.response[a:b]))
+        return sequences
 
 
 def row_number(origin: str, index: int) -> int:

@@ -34,7 +34,11 @@ def responses_of(folder: RunFolder, step: int) -> dict[str, Any]:
 
 
 def _short(response: responses.KeptResponse) -> dict[str, Any]:
-    turns = [turn for turn in response.turns() if turn[1]]
+    turns = []
+    for number, sequence in enumerate(response.turns(), 1):
+        if number > 1:
+            turns.append((False, f"[sequence {number}]"))
+        turns += [turn for turn in sequence if turn[1]]
     if len(turns) > MAX_TURNS:
         half = MAX_TURNS // 2
         turns[half:-half] = [(False, f"[{len(turns) - MAX_TURNS} more turns]")]

@@ -99,7 +99,7 @@ class BatchText:
         `KeptResponse` that hold its text.
 
         `is_episode` says whether the response comes from an environment. It then also gets its own
-        prompt, and the character ranges of the observations in its text.
+        prompt, the character ranges of the observations in its text, and where later rows begin.
         """
         start = self._offsets[first_row]
         end = self._offsets[end_row]
@@ -112,12 +112,17 @@ class BatchText:
         sampled = self._arrays["versions"][start + prompt_len : end] != NOT_SAMPLED
         # Split the tokens wherever they change between sampled and not sampled. The even parts are
         # replies. The odd parts are observations, or the prompts of the episode's later rows.
-        parts = np.split(tokens, np.flatnonzero(np.diff(sampled, prepend=True)))
+        rows = [offset - start - prompt_len for offset in self._offsets[first_row + 1 : end_row]]
+        cuts = np.flatnonzero(np.diff(sampled, prepend=True)).tolist()
+        # If a row ends without a reply, an empty one separates it from the next row's prompt.
+        cuts = sorted([*cuts, *sorted(set(rows) - set(cuts)) * 2])
+        parts = np.split(tokens, cuts)
         fits = len(tokens) <= self._max_chars // 4
         limit = self._max_chars if fits else max(2, self._max_chars // len(parts))
         texts = [self._decode(part, limit) for part in parts]
         ends = np.cumsum(list(map(len, texts))).tolist()
-        return {
+        chars = dict(zip(cuts, ends, strict=False))
+        return ({"sequences": [chars[row] for row in rows]} if rows else {}) | {
             "prompt": self._decode(prompt, self._max_chars),
             "response": "".join(texts),
             "observations": list(zip(ends[::2], ends[1::2], strict=False)),
