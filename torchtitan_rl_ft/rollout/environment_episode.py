@@ -429,7 +429,7 @@ class EnvironmentEpisode(Episode):
         """Pass the newest reply to the environment, and journal the observation that it returns."""
         step = await self._send(instance, len(self._state.turns))
         observation = observe(self._state, len(self._state.turns), step)
-        observation.took_s = self.times.unsettled_s
+        observation.took_s, observation.extras = self.times.unsettled_s, step.extras
         await self._record(observation, step.snapshot)
 
     def _cue(self, number: int) -> Cue:
@@ -460,8 +460,9 @@ class EnvironmentEpisode(Episode):
             scores[spec] = await self._hosted_score(instance, spec)
             if scores[spec].error:
                 break
+        took_s = self.times.unsettled_s
         await self._record(
-            End(outcome, instance.model_error, self.times.unsettled_s, reward, scores)
+            End(outcome, instance.model_error, took_s, reward, scores, instance.extras)
         )
 
     async def _hosted_score(self, instance: Instance, spec: str) -> Score:
@@ -509,7 +510,7 @@ class EnvironmentEpisode(Episode):
         reward = state.reward
         if end.outcome != "done":
             reward = reward or 0.0
-        self.scores = end.scores | {ENVIRONMENT: Score.of(reward)}
+        self.scores = end.scores | {ENVIRONMENT: replace(Score.of(reward), extras=state.extras)}
         self.cut_short = end.outcome in LIMITS and end.reward is None and (reward or 0.0) <= 0
         if end.outcome in ("error", "timeout"):
             self.penalty = section.penalty(timed_out=end.outcome == "timeout")

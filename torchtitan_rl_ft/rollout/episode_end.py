@@ -20,6 +20,9 @@ class End(Struct, tag=True):
     scores: dict[str, Score] = {}
     """Of the rewards that ran beside the environment, by spec."""
 
+    extras: dict[str, float] = {}
+    """The figures that came with `reward`."""
+
 
 def abandoning(last_record: bytes) -> bytes | None:
     """The record that ends an episode whose snapshot a download drops. None if it has ended."""

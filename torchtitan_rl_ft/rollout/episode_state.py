@@ -25,6 +25,7 @@ from torchtitan_rl_ft.task.data.dialogue import ChatFormat, Dialogue
 from torchtitan_rl_ft.task.environments.asking import END, Ask, Cue
 from torchtitan_rl_ft.task.environments.protocol import Message, Tool
 from torchtitan_rl_ft.task.plugins.protocols import Prompt
+from torchtitan_rl_ft.task.rewards.scores import storable
 
 
 class EpisodeStart(Struct, tag=True, omit_defaults=True):
@@ -59,6 +60,9 @@ class Observation(Struct, tag=True, omit_defaults=True):
 
     digest: str = ""
     """See `Step.digest`."""
+
+    extras: dict[str, float] = {}
+    """The figures that came with `reward`."""
 
     def __post_init__(self) -> None:
         self.ids = Column("i", self.ids)
@@ -235,6 +239,16 @@ class EpisodeState:
         assert self.end is not None
         given = [r.reward for r in (*self.observations, self.end) if r.reward is not None]
         return sum(given) if given else None
+
+    @property
+    def extras(self) -> dict[str, float]:
+        """The sum of each figure that came with the environment's rewards."""
+        assert self.end is not None
+        sums: dict[str, float] = {}
+        for record in (*self.observations, self.end):
+            for name, value in record.extras.items():
+                sums[name] = storable(sums.get(name, 0.0) + value)
+        return sums
 
     def trained_rows(self) -> list[Row]:
         """The rows that have a reply, or else one without tokens after its prompt."""

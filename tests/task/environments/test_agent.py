@@ -452,7 +452,7 @@ def test_closing_cancels_an_async_agent_and_keeps_its_loop(load):
         (lambda base_url, api_key: 1, "without a request"),
         (lambda base_url, api_key: 1 / 0, "division by zero"),
         (lambda base_url, api_key: sys.exit(3), "SystemExit: 3"),
-        (lambda base_url, api_key: "1", "a number or None from the agent, got '1'"),
+        (lambda base_url, api_key: "1", "or None from the agent, got '1'"),
         (
             lambda base_url, api_key: client(base_url, api_key).moderations.create(input=""),
             "not /v1/moderations",

@@ -123,7 +123,7 @@ class EnvironmentHost:
 
     def get_reward(self) -> Answer:
         try:
-            return {"reward": results.number(self._optional("get_reward"))}
+            return results.of_reward(self._optional("get_reward"))
         except ModelError as e:
             # Not under "error", which means that the instance is lost.
             return {"reward": None, "model_error": " ".join(str(e).split())}

@@ -14,7 +14,7 @@ import logging
 import os
 import shutil
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -123,6 +123,9 @@ class Step:
     """A hash of the messages before they were shortened (see `Mask.digest`). A recovery compares it
     to tell whether a repeated step gave the same result."""
 
+    extras: dict[str, float] = field(default_factory=dict)
+    """The figures that the step has reported beside its reward."""
+
 
 class Instance:
     """A handle on the environment of one episode, which runs in a worker process.
@@ -145,6 +148,8 @@ class Instance:
         """The worker's `seeding.hash_seed`. `reset` sets it."""
         self.model_error = ""
         """The message of a ModelError that `get_reward` has raised, or else empty."""
+        self.extras: dict[str, float] = {}
+        """The figures that `get_reward` has reported beside the reward."""
         self.turn, self.done = 0, False
         """The number of the last reply that `step` has answered, and whether it ended the task."""
 
@@ -228,11 +233,13 @@ class Instance:
             answer["snapshot"],
             ask,
             answer["digest"],
+            answer.get("extras", {}),
         )
 
     async def get_reward(self) -> float | None:
         """Return the environment's final reward, or None if it gives none."""
         answer = await self._ask_reward("get_reward")
+        self.extras = answer.get("extras", {})
         self.model_error = answer.get("model_error", "")
         if self.model_error and self._pool._once.first("limit"):
             self._pool._warn(f"{self.model_error}. An agent that fails at a limit earns no reward")

@@ -44,7 +44,8 @@ class Environment(Protocol):
     These members are optional:
 
     * `get_reward()` returns a final reward or `None`. The job calls it when the episode is done or
-      has reached a limit.
+      has reached a limit. Like the reward of `step`, it may be a dict with `"score"`, whose other
+      numbers become metrics.
     * `close()` ends an episode. The job may then reset the instance for another one.
     * `state_dict()` and `load_state_dict(state)` save and restore an episode, for
       `environment.recovery = "resume"`.
@@ -83,7 +84,7 @@ class Environment(Protocol):
         """
         ...
 
-    def step(self, message: Message) -> tuple[list[Message], float | None, bool]:
+    def step(self, message: Message) -> tuple[list[Message], float | dict[str, Any] | None, bool]:
         """Act on a reply of the model.
 
         Args:

@@ -7,10 +7,12 @@ import math
 import re
 import reprlib
 import sys
+from collections.abc import Mapping
 from typing import Any
 
 from torchtitan_rl_ft.base.limits import MAX_DEPTH, is_too_deep
 from torchtitan_rl_ft.task.environments.protocol import Message
+from torchtitan_rl_ft.task.rewards.scores import Score
 
 ONLY_TEXT = "text (images and audio are not supported)"
 _EMBEDDED = re.compile(r"data:.*|[A-Za-z0-9+/\n]+=*\n?", re.DOTALL)  # a URI, or Base64
@@ -35,9 +37,22 @@ def of_step(result: Any) -> dict[str, Any]:
     messages, reward, done = _parts(result, "messages", "reward", "done")
     if done not in (True, False):
         raise BadResult("True or False for done", done)
-    if (value := number(reward)) is None and reward is not None:
+    scored = of_reward(reward)
+    given = reward["score"] if isinstance(reward, Mapping) else reward
+    if scored["reward"] is None and given is not None:
         raise BadResult("a finite reward or None", reward)
-    return {"messages": _messages(messages), "reward": value, "done": bool(done)}
+    return {"messages": _messages(messages), "done": bool(done)} | scored
+
+
+def of_reward(result: Any) -> dict[str, Any]:
+    """From a number, None, or a dict with "score" and other figures, as a reward function gives."""
+    if not isinstance(result, Mapping):
+        return {"reward": _number(result), "extras": {}}
+    try:
+        score = Score.of(result)
+    except ValueError as e:
+        raise BadResult(f'a dict with a number or None as "score" ({e})', result) from e
+    return {"reward": score.value, "extras": score.extras}
 
 
 def shorten(content: str, max_chars: int) -> str:
@@ -46,7 +61,7 @@ def shorten(content: str, max_chars: int) -> str:
     return f"{content[: max_chars // 2]}\n...\n{content[-max_chars // 2 :]}"
 
 
-def number(reward: Any) -> float | None:
+def _number(reward: Any) -> float | None:
     try:
         return float(reward) if reward is not None and math.isfinite(reward) else None
     except (TypeError, ValueError, OverflowError) as e:

@@ -18,7 +18,7 @@ import inspect
 import queue
 import threading
 import weakref
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any
 
@@ -47,7 +47,7 @@ SCORING_SHARE = 0.2
 ONE_CALL = "Too many tool calls in one reply: the limit is 1."
 
 Play = Callable[[Endpoint, dict[str, Any], int], Any]
-"""Takes the row and the seed. Returns a reward or None, or an awaitable of that."""
+"""Takes the row and the seed. Returns what a reward function does, or an awaitable of that."""
 
 
 def load(name: str, options: dict[str, Any]) -> Callable[[], Environment]:
@@ -142,7 +142,7 @@ class AgentEnvironment(Asking):
         exchange = self._next(run)
         return (self._place(exchange), None, False) if exchange else ([], None, True)
 
-    def get_reward(self) -> float | None:
+    def get_reward(self) -> Any:
         """Raises ModelError if the agent makes no reward of a limit."""
         run = self._run
         assert run is not None
@@ -209,6 +209,14 @@ def _split_calls(reply: Message, parallel: bool) -> tuple[list[Any], dict[int, M
     return valid, errors
 
 
+def _reward(result: Any) -> Any:
+    if result is None or isinstance(result, Mapping):
+        return result
+    if not hasattr(result, "__float__"):
+        raise BadResult('a number, a dict with "score" or None from the agent', result)
+    return float(result)
+
+
 def _reports_limit(error: BaseException) -> bool:
     """Whether a client raises this because of how the endpoint ends an episode at a limit: with an
     empty reply, which OpenAI's `parse` refuses, and then with the status 400."""
@@ -241,7 +249,7 @@ class _Run:
     def __init__(self, seed: int) -> None:
         self.endpoint, self.seed = Endpoint(), seed
         self.exchanges = self.endpoint.exchanges
-        self.reward: float | None = None
+        self.reward: Any = None
         self.error: BaseException | None = None
         self.ended = threading.Event()
         self._task: asyncio.Future[Any] | None = None
@@ -281,9 +289,7 @@ class _Run:
             result = play(self.endpoint, row, self.seed)
             if inspect.isawaitable(result):
                 result = self._await(result)
-            if result is not None and not hasattr(result, "__float__"):
-                raise BadResult("a number or None from the agent", result)
-            self.reward = None if result is None else float(result)
+            self.reward = _reward(result)
         except BaseException as e:  # the user's code, which may also exit or be cancelled
             self.error = e
         self.ended.set()
