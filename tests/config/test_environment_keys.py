@@ -105,6 +105,8 @@ def test_paths_are_relative_to_the_job_file_and_keep_symlinks(tmp_path):
         (f"{GAME} --environment.agent game.py:play", "a job has one environment"),
         (f"{TOOLS} --environment.factory skyrl:gsm8k", "only a class can be combined"),
         (f"{TOOLS} --environment.options '{{\"a\": 1}}'", "only a factory or an agent takes"),
+        (f"{GAME} --environment.endpoint_address host:8300", "only an agent has an endpoint"),
+        ("--environment.agent game.py:play --environment.endpoint_address host", "write HOST:PORT"),
         (f"{TOOLS} --rl.reward []", "rl.reward must be written"),
         (f"{GAME} --rl.reward none", "or be [] for the environment's reward"),
         (f"{GAME}?size=4", "takes environment.options"),

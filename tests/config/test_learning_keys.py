@@ -259,7 +259,8 @@ NOT_LEARNING = {
     "rl": """skip_zero_gradient reward_timeout_s reward_workers reward_concurrency isolate_rewards
         check_reward max_prompt_failures warn_silent_s max_silent_s max_dropped_batches
         max_flat_batches code_sandbox""",
-    "environment": "python workers timeout_s outage_timeout_s recovery replay_ignore",
+    "environment": "python workers timeout_s outage_timeout_s recovery replay_ignore"
+    " endpoint_address",
     "rollout": """use_fault_tolerance health_check_first_wait health_check_interval
         health_check_timeout health_check_failure_threshold cleanup_timeout session_id data_dir
         queue_run_id retain_ttl keep_serving debug_mode save_debug_rollout_data

@@ -21,6 +21,8 @@ ROWS = {
     "a JSON object": ["MAX_OBJECT_EXPANSION"],
     "a TOML file": ["MAX_TOML_BYTES"],
     "the body of": ["MAX_BODY_BYTES"],
+    "the headers of": ["MAX_HEADER_BYTES"],
+    "the open requests": ["MAX_OPEN_REQUESTS"],
     "a request's prompt": ["MAX_PROMPT_TOKENS"],
     "a [worker's]": ["MAX_JOIN_REQUEST_BYTES"],
     "joined engines": ["MAX_JOINED_ENGINES"],

@@ -9,9 +9,9 @@ import socket
 import pytest
 from joined_workers import joinable_job
 
+from torchtitan_rl_ft.base.host.address import host_and_port
 from torchtitan_rl_ft.base.host.ports import free_port
 from torchtitan_rl_ft.config.errors import ConfigError
-from torchtitan_rl_ft.serving.joining.address import host_and_port
 from torchtitan_rl_ft.serving.joining.ticket import Ticket
 from torchtitan_rl_ft.serving.worker.job_client import JobClient, JobUnreachable, SettingsChanged
 

@@ -38,6 +38,10 @@ MAX_BODY_BYTES = 256 * MIB
 MAX_PROMPT_TOKENS = 2_000_000
 """In place of a model's context, if that is unknown."""
 
+MAX_HEADER_BYTES = 64 * 1024
+MAX_OPEN_REQUESTS = 1024
+"""Both are for the endpoint of an episode."""
+
 MAX_JOIN_REQUEST_BYTES = 1 * MIB
 MAX_JOINED_ENGINES = 1024
 

@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import socket
-
+from torchtitan_rl_ft.base.host.address import host_and_port, is_address, public_address
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
-from torchtitan_rl_ft.serving.joining.address import ALL_INTERFACES, host_and_port, is_address
 from torchtitan_rl_ft.serving.joining.ticket import JoinKey
 
 
@@ -18,8 +16,7 @@ def ticket(job: Resolved, address: str | None, *, revoke: bool) -> str:
             f"the job in {run.path} takes no workers: run it with rollout.join_address = "
             '"HOST:PORT", such as "0.0.0.0:7700"'
         )
-    host, port = host_and_port(own)
-    given = address or (socket.gethostname() if host in ALL_INTERFACES else own)
+    given, port = address or public_address(own), host_and_port(own)[1]
     address = next(filter(is_address, (given, f"{given}:{port}")), None)
     if address is None:
         raise ConfigError(

@@ -34,8 +34,13 @@ class EnvironmentSection:
     verifiers:ID, or the URL of an OpenEnv server."""
 
     agent: Annotated[str, PLUGIN, SHAPES_REWARD, SELECTS_PROMPTS] = ""
-    """A function that plays an episode through an OpenAI-compatible endpoint, as file.py:name or
+    """A function that plays an episode with an OpenAI or Anthropic client, as file.py:name or
     module:name."""
+
+    endpoint_address: Annotated[str, OPERATIONAL, MUTABLE] = ""
+    """HOST:PORT at which agents in containers or on other hosts reach their episodes, such as
+    "172.17.0.1:8300" (docs/reference/agents.md#containers-and-other-hosts). Empty: each episode has
+    a port on loopback."""
 
     options: Annotated[dict[str, Any], NO_CREDENTIALS, SHAPES_REWARD] = field(default_factory=dict)
     """Keyword arguments for the factory or the agent."""
@@ -117,6 +122,11 @@ class EnvironmentSection:
         if "://" in self.factory:
             return "openenv"
         return split_library(self.factory)[0] or "trl"
+
+    @property
+    def has_endpoint(self) -> bool:
+        """Whether the environment owns the loop, and sends requests for the model's replies."""
+        return self.adapter in ("agent", "verifiers")
 
     @property
     def ignored_patterns(self) -> list[str]:

@@ -17,6 +17,7 @@ from aiohttp import web
 from torchtitan_rl_ft import __version__
 from torchtitan_rl_ft.base.concurrency.tasks import cancel_and_wait
 from torchtitan_rl_ft.base.events import types as ev
+from torchtitan_rl_ft.base.host.address import listen
 from torchtitan_rl_ft.base.limits import MAX_JOIN_REQUEST_BYTES, MAX_JOINED_ENGINES
 from torchtitan_rl_ft.base.rpc.server import Handler, RequestError, error_response, read_query
 from torchtitan_rl_ft.config.derived.groups import engine_groups
@@ -30,7 +31,7 @@ from torchtitan_rl_ft.serving.joining import messages as m
 from torchtitan_rl_ft.serving.joining.joined_engine import JoinedEngine
 from torchtitan_rl_ft.serving.joining.link import CLOSE_S, MAX_MESSAGE_BYTES, Link
 from torchtitan_rl_ft.serving.joining.linked_client import LinkedClient
-from torchtitan_rl_ft.serving.joining.listener import Listener, listen
+from torchtitan_rl_ft.serving.joining.listener import Listener
 from torchtitan_rl_ft.serving.joining.ticket import JoinKey
 from torchtitan_rl_ft.serving.policy.weight_servers import WeightServers
 from torchtitan_rl_ft.weights.chunk_stream import CHUNKS_ROUTE, AskedChunks

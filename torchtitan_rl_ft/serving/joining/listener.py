@@ -11,27 +11,13 @@ from typing import NamedTuple
 
 from aiohttp import web
 
-from torchtitan_rl_ft.serving.joining.address import host_and_port
+from torchtitan_rl_ft.base.host.address import accept
 
 MAX_STRANGERS = 64
 """A further connection replaces the oldest, so that idle ones cannot keep workers out."""
 
 STRANGER_S = 10.0
 """The time for the handshake and the first request."""
-
-ACCEPT_RETRY_S = 0.1
-
-
-def listen(address: str) -> socket.socket:
-    """Open HOST:PORT. `[::]` also takes IPv4, and a name with both kinds of address takes only
-    that. Raises OSError."""
-    host, port = host_and_port(address)
-    found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
-    family, *_, own = min(found, key=lambda each: each[0] != socket.AF_INET)
-    both = host == "::" and socket.has_dualstack_ipv6()
-    listening = socket.create_server(own, family=family, dualstack_ipv6=both)
-    listening.setblocking(False)
-    return listening
 
 
 class _Stranger(NamedTuple):
@@ -50,11 +36,7 @@ class Listener:
         """Until cancelled. It then closes `listening`."""
         try:
             while True:
-                try:
-                    connection, _ = await asyncio.get_running_loop().sock_accept(listening)
-                except OSError:  # such as a lack of file descriptors
-                    await asyncio.sleep(ACCEPT_RETRY_S)
-                    continue
+                connection = await accept(listening)
                 if len(self._strangers) >= MAX_STRANGERS:
                     self._strangers.pop(next(iter(self._strangers))).task.cancel()
                 handler, admitted = self._server(), asyncio.Event()
@@ -74,11 +56,11 @@ class Listener:
     async def _greet(
         self, connection: socket.socket, handler: web.RequestHandler, admitted: asyncio.Event
     ) -> None:
-        accept, transport = asyncio.get_running_loop().connect_accepted_socket, None
+        secure, transport = asyncio.get_running_loop().connect_accepted_socket, None
         try:
             with contextlib.suppress(OSError):  # which includes the timeout
                 async with asyncio.timeout(STRANGER_S):
-                    transport, _ = await accept(lambda: handler, connection, ssl=self._tls())
+                    transport, _ = await secure(lambda: handler, connection, ssl=self._tls())
                     await admitted.wait()
         finally:
             self._strangers.pop(handler, None)

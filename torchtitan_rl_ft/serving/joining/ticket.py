@@ -16,8 +16,8 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ed25519
 
 from torchtitan_rl_ft.base.files import read_if_exists, write_atomic, write_once
+from torchtitan_rl_ft.base.host.address import is_address
 from torchtitan_rl_ft.config.errors import ConfigError
-from torchtitan_rl_ft.serving.joining.address import is_address
 
 TICKET_ENV = "TORCHTITAN_RL_FT_TICKET"
 

@@ -15,11 +15,11 @@ import msgspec
 from yarl import URL
 
 from torchtitan_rl_ft import __version__
+from torchtitan_rl_ft.base.host.address import host_and_port
 from torchtitan_rl_ft.base.host.terminal import duration
 from torchtitan_rl_ft.base.liveness.clock import Deadline
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.serving.joining import messages as m
-from torchtitan_rl_ft.serving.joining.address import host_and_port
 from torchtitan_rl_ft.serving.joining.link import MAX_MESSAGE_BYTES, Link
 from torchtitan_rl_ft.serving.joining.ticket import Ticket
 from torchtitan_rl_ft.weights.manifest import Manifest, decode_manifest

@@ -74,3 +74,6 @@ class Asking:
 
     timeout_s = 300.0
     """The host sets this from environment.timeout_s."""
+
+    gate = ""
+    """The host sets this to `Gate.address`, if the job has environment.endpoint_address."""

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import contextlib
+import hashlib
+import io
 import itertools
 import json
 import math
@@ -10,13 +12,24 @@ import os
 import secrets
 import socket
 import threading
+from collections.abc import Callable
 from http.server import BaseHTTPRequestHandler
-from typing import Any
+from typing import Any, NamedTuple
 
-from torchtitan_rl_ft.base.limits import BODY_TOO_LARGE, MAX_BODY_BYTES, TOO_DEEP, is_too_deep
+from torchtitan_rl_ft.base.limits import (
+    BODY_TOO_LARGE,
+    MAX_BODY_BYTES,
+    MAX_HEADER_BYTES,
+    MAX_OPEN_REQUESTS,
+    TOO_DEEP,
+    is_too_deep,
+)
+from torchtitan_rl_ft.task.environments import anthropic_format
 from torchtitan_rl_ft.task.environments.exchanges import Attempt, Exchanges
 from torchtitan_rl_ft.task.environments.openai_format import (
     MODEL,
+    Answer,
+    Json,
     Refusal,
     Request,
     completion,
@@ -25,21 +38,48 @@ from torchtitan_rl_ft.task.environments.openai_format import (
 from torchtitan_rl_ft.task.environments.responses_format import Responses
 
 HOST = "127.0.0.1"
-CHAT, RESPONSES = "/v1/chat/completions", "/v1/responses"
+CHAT, RESPONSES, MESSAGES = "/v1/chat/completions", "/v1/responses", "/v1/messages"
+WRONG_KEY = Refusal("invalid_api_key", "use the api_key of a running episode", 401)
+
+
+class _Format(NamedTuple):
+    as_chat: Callable[[Json], Json]
+    write: Callable[[Json, Answer], str]
+
+
+def inbox(port: int, api_key: bytes) -> str:
+    """The Unix socket at which an endpoint takes connections from the gate. Everyone on the host
+    can list such names, so it must not show the key."""
+    return f"\0torchtitan-episode-{port}-{hashlib.sha256(api_key).hexdigest()}"
 
 
 class Endpoint:
-    def __init__(self) -> None:
-        _bypass_proxies()
-        self._listener = socket.create_server((HOST, 0))
-        self._listener.settimeout(None)
-        self._address = HOST, self._listener.getsockname()[1]
-        self.base_url = f"http://{HOST}:{self._address[1]}/v1"
+    def __init__(self, gate: str = "") -> None:
+        """`gate` is the HOST:PORT of a `Gate`. Without one, this listens on a port of loopback."""
         self.api_key = secrets.token_hex(24)
-        self.exchanges, self.responses = Exchanges(), Responses()
+        self._has_gate, self.closed = bool(gate), False
+        if gate:
+            self._listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+            self._listener.bind(inbox(int(gate.rpartition(":")[2]), self.api_key.encode()))
+            self._listener.listen()
+        else:
+            self._listener = socket.create_server((HOST, 0))
+        self._listener.settimeout(None)
+        address = gate or f"{HOST}:{self._listener.getsockname()[1]}"
+        _bypass_proxies(address.rpartition(":")[0].strip("[]"))
+        self.base_url = f"http://{address}/v1"
+        self.exchanges, responses = Exchanges(), Responses()
+        self.formats = {
+            CHAT: _Format(lambda body: body, completion),
+            RESPONSES: _Format(responses.as_chat, responses.write),
+            MESSAGES: _Format(anthropic_format.as_request, anthropic_format.write),
+        }
+        self.places = threading.Semaphore(MAX_OPEN_REQUESTS)
         threading.Thread(target=self._accept, name="endpoint", daemon=True).start()
 
     def close(self) -> None:
+        """The key opens nothing from now on."""
+        self.closed = True
         self._listener.shutdown(socket.SHUT_RDWR)  # ends `_accept`
 
     def _accept(self) -> None:
@@ -52,24 +92,65 @@ class Endpoint:
                     return self.exchanges.refuse(Refusal("server_error", reason))
                 threading.Thread(target=self._serve, args=(connection, number), daemon=True).start()
 
-    def _serve(self: Any, connection: socket.socket, number: int) -> None:
-        with connection, contextlib.suppress(OSError):
-            connection.settimeout(None)
-            _Handler(connection, (HOST, number), self)
-            connection.shutdown(socket.SHUT_RDWR)  # ends the thread that waits for a hang-up
+    def _serve(self, connection: socket.socket, number: int) -> None:
+        with contextlib.suppress(OSError):
+            connection, start = _from_gate(connection) if self._has_gate else (connection, b"")
+            with connection:
+                connection.settimeout(None)
+                _Handler(connection, number, start, self)
+                connection.shutdown(socket.SHUT_RDWR)  # ends the thread that waits for a hang-up
+
+
+def _from_gate(line: socket.socket) -> tuple[socket.socket, bytes]:
+    """A client's connection, and what the gate has read from it. Raises OSError."""
+    with line:
+        line.settimeout(None)
+        start, descriptors, *_ = socket.recv_fds(line, MAX_HEADER_BYTES, 1)
+    if not descriptors:
+        raise ConnectionResetError
+    os.set_inheritable(descriptors[0], False)
+    return socket.socket(fileno=descriptors[0]), start
+
+
+class _Received(io.RawIOBase):
+    """The bytes of a connection whose `start` has already been read."""
+
+    def __init__(self, connection: socket.socket, start: bytes) -> None:
+        self._connection, self._start = connection, io.BytesIO(start)
+
+    def readable(self) -> bool:
+        return True
+
+    def readinto(self, buffer: Any) -> int:
+        return self._start.readinto(buffer) or self._connection.recv_into(buffer)
 
 
 class _Handler(BaseHTTPRequestHandler):
-    """`client_address` has the number of the connection in place of its port."""
+    """Answers the one request of a connection."""
 
     server: Any
+
+    def __init__(self, connection: socket.socket, number: int, start: bytes, endpoint: Any) -> None:
+        self._number, self._start = number, start
+        super().__init__(connection, (HOST, number), endpoint)
+
+    def setup(self) -> None:
+        super().setup()
+        if self._start:
+            self.rfile.close()
+            self.rfile = io.BufferedReader(_Received(self.connection, self._start))
+
+    @property
+    def _route(self) -> str:
+        """Anthropic's clients add their own /v1 to `base_url`."""
+        return self.path.partition("?")[0].replace("/v1/v1/", "/v1/", 1)
 
     def do_GET(self) -> None:
         if not self._authorize():
             return
         model = {"id": MODEL, "object": "model", "created": 0, "owned_by": "torchtitan"}
         pages = {"/v1/models": {"object": "list", "data": [model]}, f"/v1/models/{MODEL}": model}
-        if page := pages.get(self.path.partition("?")[0]):
+        if page := pages.get(self._route):
             self._send(200, json.dumps(page))
         else:
             self._fail(Refusal("unsupported_route", f"there is no {self.path}", 404))
@@ -77,31 +158,39 @@ class _Handler(BaseHTTPRequestHandler):
     def do_POST(self) -> None:
         if not self._authorize():
             return
+        has_place = self.server.places.acquire(blocking=False)
         try:
-            self._answer(self.path.partition("?")[0], self._read())
+            if not has_place:
+                reason = (
+                    f"an episode may have {MAX_OPEN_REQUESTS} open requests: send fewer at once"
+                )
+                raise Refusal("too_many_requests", reason)
+            self._answer(self._read())
         except Refusal as refusal:
             self.server.exchanges.refuse(refusal)
             self._fail(refusal)
+        finally:
+            if has_place:
+                self.server.places.release()
 
-    def _answer(self, route: str, data: bytes) -> None:
-        responses = self.server.responses
-        if route not in (CHAT, RESPONSES):
-            raise Refusal("unsupported_route", f"use {CHAT} or {RESPONSES}, not {route}", 404)
+    def _answer(self, data: bytes) -> None:
+        if (form := self.server.formats.get(self._route)) is None:
+            reason = f"use {CHAT}, {RESPONSES} or {MESSAGES}, not {self._route}"
+            raise Refusal("unsupported_route", reason, 404)
         try:
             if is_too_deep(body := loads(data)):
                 raise Refusal("invalid_request", f"the request is {TOO_DEEP}")
-            request = Request.parse(body if route == CHAT else responses.as_chat(body))
+            request = Request.parse(form.as_chat(body))
         except (ValueError, LookupError, TypeError, AttributeError, RecursionError) as e:
             reason = f"send JSON with messages and function tools ({type(e).__name__}: {e})"
             raise Refusal("invalid_request", reason) from e
         retries, timeout_s = self._stated("Retry-Count", 0), self._stated("Read-Timeout", math.inf)
-        attempt = Attempt(self.connection, self.client_address[1], retries, timeout_s)
-        answer = self.server.exchanges.complete(request, attempt)
-        text = completion(body, answer) if route == CHAT else responses.write(body, answer)
+        attempt = Attempt(self.connection, self._number, retries, timeout_s)
+        text = form.write(body, self.server.exchanges.complete(request, attempt))
         self._send(200, text, "text/event-stream" if body.get("stream") else "application/json")
 
     def _stated(self, name: str, default: float) -> float:
-        """A number that OpenAI's clients send about themselves."""
+        """A number that OpenAI's and Anthropic's clients send about themselves."""
         try:
             return float(self.headers.get(f"X-Stainless-{name}", default))
         except ValueError:
@@ -119,14 +208,18 @@ class _Handler(BaseHTTPRequestHandler):
         return data
 
     def _authorize(self) -> bool:
-        sent = self.headers.get("Authorization", "").encode()
-        if secrets.compare_digest(sent, f"Bearer {self.server.api_key}".encode()):
-            return True
-        self._fail(Refusal("invalid_api_key", "use the api_key of this episode", 401))
+        key = self.server.api_key
+        for header, expected in (("Authorization", f"Bearer {key}"), ("X-Api-Key", key)):
+            sent = self.headers.get(header, "").encode()
+            if secrets.compare_digest(sent, expected.encode()) and not self.server.closed:
+                return True
+        self._fail(WRONG_KEY)
         return False
 
     def _fail(self, refusal: Refusal) -> None:
-        self._send(refusal.status, json.dumps(refusal.body()))
+        is_anthropic = self._route.startswith(MESSAGES)
+        body = anthropic_format.error(refusal) if is_anthropic else refusal.body()
+        self._send(refusal.status, json.dumps(body))
 
     def _send(self, status: int, body: str, content_type: str = "application/json") -> None:
         data = body.encode()
@@ -137,9 +230,9 @@ class _Handler(BaseHTTPRequestHandler):
         self.wfile.write(data)
 
 
-def _bypass_proxies() -> None:
+def _bypass_proxies(host: str) -> None:
     """HTTP clients send even loopback requests, with their secret, to `http_proxy`."""
-    direct = os.environ.get("no_proxy") or os.environ.get("NO_PROXY") or HOST
-    if direct != "*" and HOST not in direct.split(","):
-        direct += f",{HOST}"
+    direct = os.environ.get("no_proxy") or os.environ.get("NO_PROXY") or host
+    if direct != "*" and host not in direct.split(","):
+        direct += f",{host}"
     os.environ.update(no_proxy=direct, NO_PROXY=direct)

@@ -44,6 +44,7 @@ class Setup:
 
     replay_ignore: list[str] = field(default_factory=list)
     timeout_s: float = Asking.timeout_s
+    gate: str = Asking.gate
 
 
 class EnvironmentHost:
@@ -93,7 +94,7 @@ class EnvironmentHost:
         environment = self._environment
         if isinstance(environment, Asking):
             environment.cue, environment.mask = Cue(expected=expected), self._mask
-            environment.timeout_s = self._setup.timeout_s
+            environment.timeout_s, environment.gate = self._setup.timeout_s, self._setup.gate
         answer = results.of_reset(awaited(self._environment.reset(row, seed)))
         return answer | {"ask": self._ask(), "hash_seed": seeding.hash_seed()}
 

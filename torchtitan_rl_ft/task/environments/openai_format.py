@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import json
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -219,6 +220,8 @@ def _message(sent: Json) -> Message:
     for key in ("name", "tool_call_id", "reasoning_content"):
         if sent.get(key):
             message[key] = str(sent[key])
+    if sent.get("error") is True:
+        message["error"] = True
     for call in sent.get("tool_calls") or ():
         name, arguments = call["function"].get("name"), call["function"].get("arguments")
         function = {"name": str(name or ""), "arguments": _arguments(arguments or {})}
@@ -274,6 +277,11 @@ def _meaning(message: Message) -> list[str]:
     calls = [call["function"] for call in message.get("tool_calls", ())]
     text = (message["content"] or "").strip()
     return [message["role"], text, json.dumps(calls, sort_keys=True, ensure_ascii=False)]
+
+
+def named_events(events: Iterable[Json]) -> str:
+    """A stream in which each event is named by its type."""
+    return "".join(f"event: {each['type']}\ndata: {json.dumps(each)}\n\n" for each in events)
 
 
 def completion(body: Json, answer: Answer) -> str:

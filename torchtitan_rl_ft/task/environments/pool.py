@@ -30,6 +30,7 @@ from torchtitan_rl_ft.config.derived.set_rewards import job_reward_specs, spec_k
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.task.environments import handover
 from torchtitan_rl_ft.task.environments.asking import Ask, Cue
+from torchtitan_rl_ft.task.environments.gate import Gate
 from torchtitan_rl_ft.task.environments.hosting import Answer, Setup
 from torchtitan_rl_ft.task.environments.masking import Mask
 from torchtitan_rl_ft.task.environments.processes import Template, accepted, call
@@ -398,6 +399,7 @@ class EnvironmentPool:
         self._job = ProcessId.of(os.getppid()) if hands_over else None
         self._folder = run.plugins / "steps"
         self._inherited: set[Path] = set()
+        self._gate: Gate | None = None
 
     @classmethod
     async def open(
@@ -417,6 +419,9 @@ class EnvironmentPool:
         key = resolved.sections.environment.key
         async with contextlib.AsyncExitStack() as stack:
             stack.push_async_callback(pool.close)
+            if pool._config.endpoint_address and pool._config.has_endpoint:
+                pool._gate = Gate(pool._config.endpoint_address)
+                pool._setup.gate = pool._gate.address
             try:
                 await pool._probe(list(dict.fromkeys(job_reward_specs(resolved.sections))))
             except (WorkerDied, WorkerTimeout, OSError) as e:
@@ -479,6 +484,8 @@ class EnvironmentPool:
             task.cancel()
         await self._retire(list(self._workers))
         await self._template.close()
+        if self._gate:
+            await self._gate.close()
         if self._job:
             await asyncio.to_thread(shutil.rmtree, self._folder, ignore_errors=True)
 

@@ -6,7 +6,14 @@ import json
 from collections.abc import Iterator
 from typing import Any
 
-from torchtitan_rl_ft.task.environments.openai_format import CREATED, MODEL, Answer, Json, Refusal
+from torchtitan_rl_ft.task.environments.openai_format import (
+    CREATED,
+    MODEL,
+    Answer,
+    Json,
+    Refusal,
+    named_events,
+)
 from torchtitan_rl_ft.task.environments.protocol import Message
 
 _TRANSLATED = {"input", "instructions", "previous_response_id", "text", "include"}
@@ -68,11 +75,10 @@ class Responses:
         }
         if not body.get("stream"):
             return json.dumps(response)
-        events = [
+        return named_events(
             {"type": f"response.{kind}", "sequence_number": number, **fields}
             for number, (kind, fields) in enumerate(_events(response))
-        ]
-        return "".join(f"event: {each['type']}\ndata: {json.dumps(each)}\n\n" for each in events)
+        )
 
     def _input(self, body: Json) -> list[Json]:
         """All items of the conversation."""

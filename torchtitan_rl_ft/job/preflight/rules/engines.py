@@ -6,10 +6,10 @@ import re
 from collections.abc import Iterator
 from urllib.parse import urlsplit
 
+from torchtitan_rl_ft.base.host.address import is_address
 from torchtitan_rl_ft.config.derived.groups import engine_groups
 from torchtitan_rl_ft.job.preflight.rules import engine_arguments
 from torchtitan_rl_ft.job.preflight.rules.job import CheckedJob
-from torchtitan_rl_ft.serving.joining.address import is_address
 
 EXTERNALS = "rollout.external_urls"
 JOIN = "rollout.join_address"

@@ -7,6 +7,7 @@ import os
 import re
 from collections.abc import Iterator
 
+from torchtitan_rl_ft.base.host.address import is_address
 from torchtitan_rl_ft.config.derived.plugin_spec import PluginSpec
 from torchtitan_rl_ft.config.markers import NO_CREDENTIALS
 from torchtitan_rl_ft.config.schema.keys import load_schema
@@ -33,7 +34,7 @@ def problems(job: CheckedJob) -> Iterator[str]:
     if secrets := list(_secrets(job)):  # other messages would repeat them
         yield from secrets
     elif _plays(job):
-        for rule in (_conflicts, _names, _patterns, _interpreter):
+        for rule in (_conflicts, _names, _patterns, _interpreter, _address):
             yield from rule(job)
 
 
@@ -128,6 +129,16 @@ def _interpreter(job: CheckedJob) -> Iterator[str]:
         yield job.broken(rule, path)
 
 
+def _address(job: CheckedJob) -> Iterator[str]:
+    section, path = job.resolved.sections.environment, "environment.endpoint_address"
+    if not section.endpoint_address:
+        return
+    if not is_address(section.endpoint_address):
+        yield job.broken('write HOST:PORT, such as "172.17.0.1:8300" or "0.0.0.0:8300"', path)
+    elif not section.has_endpoint:
+        yield job.broken("only an agent has an endpoint; remove the address", path, section.key)
+
+
 def _limits(job: CheckedJob) -> Iterator[str]:
     resolved, total = job.resolved, "rollout.max_response_tokens"
     section = resolved.sections.environment
@@ -140,7 +151,7 @@ def _limits(job: CheckedJob) -> Iterator[str]:
             rule = f"one {what} can use all tokens of an episode and leave none for another turn"
             yield job.broken(rule, path, total)
     replays = section.recovery != "abandon" if section.factory else section.recovery == "replay"
-    if section.replay_ignore and not replays and section.adapter not in ("agent", "verifiers"):
+    if section.replay_ignore and not replays and not section.has_endpoint:
         rule = "this has no effect, because no episode is replayed"
         yield job.broken(rule, IGNORE, "environment.recovery")
     if section.adapter in ("textarena", "skyrl") and resolved.given("environment.max_calls"):

@@ -106,7 +106,7 @@ class AgentEnvironment(Asking):
         self._follows_journal = True
 
     def reset(self, row: dict[str, Any], seed: int) -> tuple[list[Message], list[Tool]]:
-        run = self._run = _Run(seed)
+        run = self._run = _Run(Endpoint(self.gate), seed)
         self._thread.submit(functools.partial(run.main, self._play, row))
         self._rows, self._follows_journal = [], True
         # An episode needs a reply, even if the agent has returned without waiting for it.
@@ -246,8 +246,8 @@ class _Thread:
 class _Run:
     """One call of the agent."""
 
-    def __init__(self, seed: int) -> None:
-        self.endpoint, self.seed = Endpoint(), seed
+    def __init__(self, endpoint: Endpoint, seed: int) -> None:
+        self.endpoint, self.seed = endpoint, seed
         self.exchanges = self.endpoint.exchanges
         self.reward: Any = None
         self.error: BaseException | None = None
