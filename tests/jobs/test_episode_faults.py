@@ -62,7 +62,8 @@ class Hit:
 
 
 def workers(job):
-    return names.find(job.folder.path, names.TEMPLATE, names.IDLE, names.PLAYING, names.STEPPING)
+    workers = names.IDLE, names.PLAYING, names.STEPPING, names.ORPHAN
+    return names.find(job.folder.path, names.TEMPLATE, *workers)
 
 
 def freeze_in_a_reply(job, scheduler):

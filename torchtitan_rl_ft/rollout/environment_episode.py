@@ -43,7 +43,7 @@ from torchtitan_rl_ft.rollout.transcript import LIMITS, Outcome
 from torchtitan_rl_ft.task.environments.asking import Cue
 from torchtitan_rl_ft.task.environments.pool import Instance, InstanceLost, Step
 from torchtitan_rl_ft.task.plugins.failures import Failure
-from torchtitan_rl_ft.task.plugins.protocols import Prompt, Response
+from torchtitan_rl_ft.task.plugins.protocols import Prompt, Response, describe_prompt
 from torchtitan_rl_ft.task.plugins.retries import Retries, Tries, Verdict
 from torchtitan_rl_ft.task.rewards.scores import Score
 
@@ -370,6 +370,7 @@ class EnvironmentEpisode(Episode):
         self._release()
         pool = self._environment.pool
         instance = self._instance = await pool.acquire(fresh=fresh or self._tries is not None)
+        instance.name(f"episode {self.index + 1} of {describe_prompt(self._prompt)}")
         messages, tools = await self._call(instance.reset(self._data_row(), self._seed, expected))
         if not self.is_retrying:
             self._got_past_failure()

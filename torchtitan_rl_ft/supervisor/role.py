@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
@@ -52,6 +52,8 @@ from torchtitan_rl_ft.supervisor.restarts import RestartLimits, Retry
 from torchtitan_rl_ft.supervisor.role_spec import RoleSpec
 from torchtitan_rl_ft.supervisor.standby import Standbys
 from torchtitan_rl_ft.supervisor.stuck import Stuck, named
+from torchtitan_rl_ft.supervisor.user_workers import end_workers
+from torchtitan_rl_ft.task.plugins.workers import finding
 
 EXIT_PHASES = {
     Action.FINISHED: "finished",
@@ -362,9 +364,19 @@ class Role(SupervisedProcess):
 
     async def _end(self, process: Process) -> list[ProcessId]:
         """End what must not run beside its successor. Returns the survivors."""
+        await self.end_workers(finding.OF_ROLLOUT, time.monotonic())
         if self.spec.hands_over_children:
             return await until_gone([process.id], self._job.cleanup_timeout_s)
         return await process.end(self._job.cleanup_timeout_s)
+
+    async def end_workers(
+        self, names: Sequence[str], began_mono_s: float, hurry: Callable[[], bool] = lambda: False
+    ) -> None:
+        """If this role runs the user's code in workers, let them clean up."""
+        if self.kind is RoleKind.DRIVER:
+            run, timeout_s = self._job.folder.path, self._job.cleanup_timeout_s
+            if killed := await end_workers(run, names, timeout_s, began_mono_s, hurry):
+                ev.emit(self, ev.Warn, cause=killed)
 
     def left_here(self, survivors: Sequence[ProcessId]) -> Stuck:
         """A trainer's successor needs only GPUs, and any other role's the locks and ports of its

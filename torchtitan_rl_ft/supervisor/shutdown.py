@@ -15,6 +15,7 @@ from torchtitan_rl_ft.base.run_folder import ProcessId, RunFolder
 from torchtitan_rl_ft.supervisor.cleanup import Cleanup
 from torchtitan_rl_ft.supervisor.outcome import JobOutcome, with_leftovers
 from torchtitan_rl_ft.supervisor.role import Role
+from torchtitan_rl_ft.task.plugins.workers import finding
 
 TERM_GRACE_SHARE = 0.5
 """The share of the clean-up budget that roles get between SIGTERM and SIGKILL."""
@@ -83,10 +84,13 @@ class Shutdown:
         stuck = {p for p, since_s in self._exiting_since_s.items() if since_s < long_ago_s}
 
         async def stop_roles(limit_s: float) -> None:
+            began_s = time.monotonic()
             for child in children:
                 child.signal(self._stop_signal)
             grace_s = min(limit_s, self.role_grace_s)
             await self.grace(lambda: all(c.ended for c in children), 0.95 * grace_s, time.monotonic)
+            for role in ending:
+                await role.end_workers(finding.ALL, began_s, lambda: self.hurry)
 
         async def kill_the_rest(limit_s: float) -> None:
             deadline = time.monotonic() + 0.95 * limit_s

@@ -253,12 +253,12 @@ ONE_WORKER = """
 import asyncio, os, runpy, torchtitan_rl_ft
 from torchtitan_rl_ft.cli import dispatch
 from torchtitan_rl_ft.base.host import caller
-from torchtitan_rl_ft.task.plugins.workers.process import StackLog
+from torchtitan_rl_ft.task.plugins.workers.process import Cleanup
 from torchtitan_rl_ft.task.rewards.spawning import spawn
 
 async def job(spec):
     setup = dict(key="rl.reward", specs=[spec], seed=0, model_path=".", args={})
-    worker, found = await spawn(setup, StackLog()), {}
+    worker, found = await spawn(setup, Cleanup()), {}
     await worker.ask(None, 100)
     for use in os.environ["USES"].split():
         response = dict(text="", token_ids=[], finish_reason="stop")
@@ -331,11 +331,11 @@ EIGHT_WORKERS = """
 import asyncio, json, runpy, sys, types, torchtitan_rl_ft
 from torchtitan_rl_ft.cli import dispatch
 from torchtitan_rl_ft.base.host import caller
-from torchtitan_rl_ft.task.plugins.workers.process import StackLog
+from torchtitan_rl_ft.task.plugins.workers.process import Cleanup
 from torchtitan_rl_ft.task.rewards.spawning import spawn
 
 async def calls(setup, number):
-    worker = await spawn(setup, StackLog())
+    worker = await spawn(setup, Cleanup())
     await worker.ask(None, 100)
     found = []
     for call in range(20):

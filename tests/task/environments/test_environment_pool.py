@@ -83,7 +83,8 @@ async def run(instance, code, turn=1):
 
 
 def living(folder):
-    return names.find(folder / "run", names.TEMPLATE, names.IDLE, names.PLAYING, names.STEPPING)
+    workers = names.IDLE, names.PLAYING, names.STEPPING, names.ORPHAN
+    return names.find(folder / "run", names.TEMPLATE, *workers)
 
 
 async def test_workers_are_forked_bounded_reused_and_replaced(tmp_path):

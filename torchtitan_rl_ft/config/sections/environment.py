@@ -65,7 +65,7 @@ class EnvironmentSection:
     """Maximum number of tool calls in one reply. Further calls are answered with an error."""
 
     timeout_s: Annotated[PositiveFloat, OPERATIONAL, MUTABLE] = 300.0
-    """Seconds after which a call of the environment is killed, which counts as a failed call."""
+    """Seconds after which a call of the environment is interrupted, and counts as failed."""
 
     outage_timeout_s: Annotated[PositiveFloat, OPERATIONAL, MUTABLE] = 1800.0
     """Seconds for which the job waits while calls of a reward or the environment fail and no new

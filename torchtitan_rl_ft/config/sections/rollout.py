@@ -139,7 +139,8 @@ class RolloutSection:
     token meanwhile."""
 
     cleanup_timeout: Annotated[PositiveFloat, OPERATIONAL, MUTABLE, READ_ONCE_BY_SERVING] = 60.0
-    """Total seconds allowed for stopping the job's processes and cleaning up after them."""
+    """Total seconds allowed for stopping the job's processes and cleaning up after them. An
+    interrupted reward or environment gets two thirds of them to clean up."""
 
     session_id: Annotated[str, OPERATIONAL, MUTABLE] = ""
     """Name of the serving session, which lets a restarted job reuse running engines. Empty: derived

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import atexit
 import base64
+import contextlib
 import gc
 import hashlib
 import inspect
@@ -16,14 +17,16 @@ from torchtitan_rl_ft.base.run_format import from_upgrade
 from torchtitan_rl_ft.config.derived.plugin_spec import PluginSpec
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.task.environments import adapters, handover, names, results, seeding
+from torchtitan_rl_ft.task.environments.adapters.agent import AgentEnvironment, StillRuns
 from torchtitan_rl_ft.task.environments.adapters.trl import ToolEnvironment, has_snapshots
 from torchtitan_rl_ft.task.environments.asking import Asking, Cue, ModelError
 from torchtitan_rl_ft.task.environments.masking import Mask
 from torchtitan_rl_ft.task.environments.protocol import Message
 from torchtitan_rl_ft.task.plugins import loading
-from torchtitan_rl_ft.task.plugins.awaiting import awaited
+from torchtitan_rl_ft.task.plugins.awaiting import awaited, end_tasks, event_loop
 from torchtitan_rl_ft.task.plugins.failures import failure
 from torchtitan_rl_ft.task.plugins.typed_json import Tag, join
+from torchtitan_rl_ft.task.plugins.workers.ending import ending
 from torchtitan_rl_ft.task.rewards.conventions import TRL, detect, uses_environments
 from torchtitan_rl_ft.task.rewards.worker import RewardWorker
 
@@ -45,6 +48,7 @@ class Setup:
     replay_ignore: list[str] = field(default_factory=list)
     timeout_s: float = Asking.timeout_s
     gate: str = Asking.gate
+    cleanup_s: float = 0.0
 
 
 class EnvironmentHost:
@@ -57,9 +61,14 @@ class EnvironmentHost:
         self._rewards: dict[str, RewardWorker] = {}
         self._seed, self._playing = 0, False
 
+    @property
+    def agent(self) -> AgentEnvironment | None:
+        return self._environment if isinstance(self._environment, AgentEnvironment) else None
+
     def load(self, **setup: Any) -> None:
         """Import what is not imported yet. This alone also runs in the template."""
         self._setup = Setup(**setup)
+        ending.limit_s = self._setup.cleanup_s
         self._mask = Mask(self._setup.replay_ignore)
         seeding.seed(self._setup.reward_context["seed"])
         self._make = self._make or adapters.load(**self._setup.source)
@@ -139,20 +148,32 @@ class EnvironmentHost:
         except (Exception, SystemExit) as e:  # the user's code; the episode must not run again
             return {"failure": failure(e)}
 
-    def close(self) -> None:
+    def close(self) -> Answer:
+        """With "spent", the agent has not returned yet, so the pool must end this worker."""
         if self._playing:
             self._playing = False
-            self._optional("close")
+            try:
+                self._optional("close")
+            except StillRuns:
+                return {"spent": True}
         names.take(names.IDLE)
+        return {}
 
     def quit(self) -> None:
-        """Run the clean-up of an interpreter that exits."""
-        self.close()
-        for reward in self._rewards.values():
-            reward.close()
+        """Run the clean-up of an interpreter that exits, each part even if another raises."""
+        with contextlib.ExitStack() as stack:
+            stack.callback(atexit._run_exitfuncs)
+            stack.callback(self._forget)
+            stack.callback(end_tasks, event_loop())
+            while self._rewards:
+                stack.callback(self._rewards.popitem()[1].close)
+            if isinstance(self._environment, ToolEnvironment):
+                stack.callback(self._environment.close_unused)
+            self.close()
+
+    def _forget(self) -> None:
         self._environment = None
         gc.collect()
-        atexit._run_exitfuncs()
 
     def _step(self, message: Message, turn: int) -> Answer:
         names.take(names.STEPPING)
@@ -172,6 +193,7 @@ class EnvironmentHost:
             except (pickle.PicklingError, TypeError, AttributeError) as e:
                 raise results.BadResult(f"a state_dict() that can be pickled ({e})", state) from e
         calls = getattr(environment, "tool_outcomes", [])
+        ending.check()  # the next rollout process must not collect an interrupted step
         names.take(names.PLAYING)
         return answer | {"snapshot": snapshot, "calls": calls}
 

@@ -24,6 +24,7 @@ from torchtitan_rl_ft.base.exit_codes import is_transient, transient_if
 from torchtitan_rl_ft.base.host import open_files
 from torchtitan_rl_ft.base.liveness import clock
 from torchtitan_rl_ft.base.run_folder import ProcessId, is_supervised, start_count
+from torchtitan_rl_ft.config.derived.cleanup import user_cleanup_s
 from torchtitan_rl_ft.config.derived.model_folder import model_folder
 from torchtitan_rl_ft.config.derived.plugin_spec import PluginSpec
 from torchtitan_rl_ft.config.derived.set_rewards import job_reward_specs, spec_keys, with_own_keys
@@ -43,7 +44,13 @@ from torchtitan_rl_ft.task.plugins.forks.client import advice_on_timeouts
 from torchtitan_rl_ft.task.plugins.protocols import Prompt, Response
 from torchtitan_rl_ft.task.plugins.typed_json import split
 from torchtitan_rl_ft.task.plugins.workers.channel import WorkerTimeout
-from torchtitan_rl_ft.task.plugins.workers.process import Worker, WorkerDied, WorkerRefused, kill
+from torchtitan_rl_ft.task.plugins.workers.process import (
+    Cleanup,
+    Worker,
+    WorkerDied,
+    WorkerRefused,
+    kill,
+)
 from torchtitan_rl_ft.task.rewards.questions import NoJudge, Ticket, with_judges
 from torchtitan_rl_ft.task.rewards.scores import Score
 from torchtitan_rl_ft.task.rewards.weighted import reward_turn
@@ -66,6 +73,8 @@ connection to serving, and one spare for the rest of the role."""
 MAX_TOKEN_CHARS = 128
 """A generous bound on the characters in one token. Workers have no tokenizer, so they cut an
 observation to this many characters for each token of `environment.max_observation_tokens`."""
+
+IDLE = "a worker without an episode"
 
 BUSY_RETRY_S = 0.05
 MAX_BUSY_RETRY_S = 5.0
@@ -157,6 +166,10 @@ class Instance:
     @property
     def is_reset(self) -> bool:
         return self in self._pool._holders
+
+    def name(self, episode: str) -> None:
+        """Say how to name the episode if its worker has to be killed."""
+        self._worker.work = episode
 
     async def reset(
         self, row: dict[str, Any], seed: int, expected: str = ""
@@ -272,8 +285,8 @@ class Instance:
         if not (self._released or self._pool._closed):
             self._released = True
             task = asyncio.create_task(self._close())
-            self._pool._closing.add(task)
-            task.add_done_callback(self._pool._closing.discard)
+            self._pool._closing[task] = self._worker
+            task.add_done_callback(self._pool._closing.pop)
 
     async def _close(self) -> None:
         """Call the environment's `close`.
@@ -284,15 +297,18 @@ class Instance:
         pool = self._pool
         worker = self._worker
         try:
+            is_spent = False
             if worker.ready and worker.id.alive():
                 try:
-                    await self._ask("close")
+                    is_spent = "spent" in await self._ask("close", pool._cleanup_s)
                 except InstanceLost as e:
-                    pool._close_failed(e)
-            if worker.ready and not self._failed:
+                    if not e.failure.timed_out:  # or else its kill has been reported
+                        pool._close_failed(e)
+            if worker.ready and not (self._failed or is_spent or pool._closed):
+                worker.work = IDLE
                 pool._idle.append(worker)
             else:
-                await pool._retire([worker])
+                await pool._retire([worker], interrupt=is_spent)
         finally:
             # This episode has freed its resources, so wake the episode that has waited longest in
             # `reset` because the environment was busy.
@@ -370,20 +386,22 @@ class EnvironmentPool:
         self.epochs_per_step = 0.0
         self._reward_timeout_s = resolved.sections.rl.reward_timeout_s
         self._start_timeout_s = max(START_TIMEOUT_S, config.timeout_s)
-        # `close` has several stages, and each may take a quarter of `rollout.cleanup_timeout`.
-        self._grace_s = resolved.sections.rollout.cleanup_timeout / 4
         self._setup = _setup(resolved)
+        self._cleanup_s = self._setup.cleanup_s
         self.mask = Mask(config.ignored_patterns)
         automatic = "replay" if self._setup.stateful else "resume"
         self.recovery = automatic if config.recovery == "auto" else config.recovery
         self._template = Template(config.python, run.path, self._setup, self._start_timeout_s, warn)
+        self._template.cleanup = Cleanup(
+            self._cleanup_s, lambda text: warn(f"{config.key}: {text}")
+        )
         size = min(config.workers, open_files.raise_limit() // FILES_PER_WORKER)
         if size < config.workers:
             warn(f"only {size} of environment.workers fit the limit on open files: raise ulimit -n")
         self._free = asyncio.Semaphore(size)
         self._workers: set[Worker] = set()
         self._idle: list[Worker] = []
-        self._closing: set[asyncio.Task[None]] = set()
+        self._closing: dict[asyncio.Task[None], Worker] = {}
         # These instances wait in `reset` because the environment is busy. The oldest comes first.
         self._waiting: dict[Instance, asyncio.Event] = {}
         self._progress_s = 0.0
@@ -476,13 +494,12 @@ class EnvironmentPool:
             return False
 
     async def close(self) -> None:
-        """Stop all workers, after giving the released episodes a short time to close."""
+        """Have all workers clean up at the same time, and stop them."""
         self._closed = True
-        if self._closing:
-            await asyncio.wait(self._closing, timeout=self._grace_s)
-        for task in self._closing:
-            task.cancel()
-        await self._retire(list(self._workers))
+        others = self._workers.difference(self._closing.values())
+        idle = others.intersection(self._idle)
+        playing = self._retire([*others - idle], interrupt=True)
+        await asyncio.gather(self._retire([*idle]), playing, *self._closing)
         await self._template.close()
         if self._gate:
             await self._gate.close()
@@ -530,6 +547,7 @@ class EnvironmentPool:
 
     async def _fork(self) -> Worker:
         worker = await self._template.fork(detach=self._job is not None)
+        worker.work = IDLE
         self._workers.add(worker)
         return worker
 
@@ -546,20 +564,23 @@ class EnvironmentPool:
             raise
         return Instance(self, worker)
 
-    async def _retire(self, workers: list[Worker]) -> None:
-        """Give `workers` a short time to run their clean-up, and then kill them."""
-        await asyncio.gather(*(self._quit(w) for w in workers if w.ready and w.usable))
+    async def _retire(self, workers: list[Worker], *, interrupt: bool = False) -> None:
+        """Have `workers` clean up, and then kill them. Running calls are interrupted."""
+        await asyncio.gather(
+            *(self._quit(w) if w.ready and w.usable and not interrupt else w.end() for w in workers)
+        )
         await kill(workers)
         self._workers.difference_update(workers)
 
     async def _quit(self, worker: Worker) -> None:
         """Have `worker` close its environment and its rewards. Warn of the first failure."""
         try:
-            accepted(await call(worker, "quit", self._grace_s))
-        except (WorkerRefused, WorkerTimeout) as e:
-            limit = " (a part of rollout.cleanup_timeout)" * isinstance(e, WorkerTimeout)
+            accepted(await call(worker, "quit", self._cleanup_s))
+        except WorkerTimeout:  # its kill has been reported
+            pass
+        except WorkerRefused as e:
             report = self._warn if self._once.first("close") else logger.info
-            report(f"{self._config.key}: the clean-up of a worker has failed: {e}{limit}")
+            report(f"{self._config.key}: the clean-up of a worker has failed: {e}")
         except WorkerDied as e:  # it may have been killed before this request
             logger.info("a worker has not finished its clean-up: %s", e)
 
@@ -588,6 +609,7 @@ def _setup(resolved: Resolved) -> Setup:
         max_chars=MAX_TOKEN_CHARS * config.max_observation_tokens,
         replay_ignore=config.ignored_patterns,
         timeout_s=config.timeout_s,
+        cleanup_s=user_cleanup_s(resolved.sections.rollout.cleanup_timeout),
         rewards=[],
         reward_context={
             "seed": resolved.sections.rl.seed,

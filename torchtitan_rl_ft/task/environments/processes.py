@@ -29,7 +29,7 @@ from torchtitan_rl_ft.task.plugins.stacks import DUMP_SIGNAL
 from torchtitan_rl_ft.task.plugins.workers.channel import Channel, WorkerTimeout
 from torchtitan_rl_ft.task.plugins.workers.process import (
     EXIT_GRACE_S,
-    StackLog,
+    Cleanup,
     Worker,
     WorkerDied,
     WorkerRefused,
@@ -50,7 +50,8 @@ async def call(
     """Call a method of the worker's `EnvironmentHost`. With `job`, the call goes on if this process
     dies, as long as that one lives. Raises WorkerTimeout, WorkerDied."""
     request = {"method": method, "arguments": arguments, "timeout_s": timeout_s}
-    return await worker.ask({**request, "job": job and asdict(job)}, timeout_s)
+    cleans_up = method in ("close", "quit")
+    return await worker.ask({**request, "job": job and asdict(job)}, timeout_s, cleans_up=cleans_up)
 
 
 class Template:
@@ -70,7 +71,7 @@ class Template:
         self._shares_import = True
         self._children: list[Worker] = []  # that the template has not reaped
         self._forking = asyncio.Lock()
-        self._stacks = StackLog()
+        self.cleanup = Cleanup()
         self._importing = asyncio.Semaphore(2 * len(os.sched_getaffinity(0)))
 
     async def fork(self, detach: bool) -> Worker:
@@ -116,7 +117,7 @@ class Template:
             with contextlib.ExitStack() as stack:
                 channel = stack.enter_context(contextlib.closing(await self._request(kind)))
                 greeting = await channel.ask(None, FORK_TIMEOUT_S)
-                worker = Worker(channel, greeting["pid"], self._stacks)
+                worker = Worker(channel, greeting["pid"], self.cleanup)
                 stack.pop_all()
             if not detach:
                 self._children.append(worker)

@@ -1,5 +1,5 @@
 """A worker process. It sends its pid, then answers each JSON line from its `EnvironmentHost`.
-It ends with its subprocesses when the pool is gone."""
+When the pool is gone, it cleans up and ends with its subprocesses (workers/ending.py)."""
 
 from __future__ import annotations
 
@@ -9,14 +9,12 @@ import faulthandler
 import functools
 import os
 import select
-import signal
 import socket
 import threading
 import time
 from collections.abc import Generator
 from typing import Any
 
-from torchtitan_rl_ft.base.host import process
 from torchtitan_rl_ft.base.run_folder import ProcessId
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.task.environments import names
@@ -30,13 +28,14 @@ from torchtitan_rl_ft.task.plugins.forks import missing
 from torchtitan_rl_ft.task.plugins.load_errors import may_pass
 from torchtitan_rl_ft.task.plugins.stacks import logging_stack_on_exit
 from torchtitan_rl_ft.task.plugins.workers.child import ParentChannel
+from torchtitan_rl_ft.task.plugins.workers.ending import ending
 from torchtitan_rl_ft.task.rewards.judge import MISPLACED, Ticket, holding, misplaced
 
 DUMP_AT = 0.9
 """Share of its time limit after which a call's coroutines are logged."""
 
 OVERTIME_S = 10.0
-"""A worker that nobody has killed ends this long after a call's timeout."""
+"""A worker that nobody has killed ends this long after a call's timeout and clean-up."""
 
 
 def call(host: EnvironmentHost, request: dict[str, Any]) -> dict[str, Any]:
@@ -74,18 +73,31 @@ def _outlook(request: dict[str, Any], error: BaseException) -> dict[str, Any]:
 
 
 def serve(host: EnvironmentHost, channel: socket.socket) -> None:
+    ending.listen(channel)
     names.take(names.IDLE)
     fd = channel.fileno()
     running: dict[str, Any] = {}
     threading.Thread(target=_watch, args=(channel, running), daemon=True).start()
     pool = ParentChannel(fd, fd, idle=lambda: wait_readable(fd))
+    limited = functools.partial(_limited, running=running)
+
+    def answer(request: dict[str, Any]) -> dict[str, Any]:
+        method, work = request["method"], functools.partial(call, host, request)
+        if host.agent and method in ("score", "quit"):  # the user's code, in the agent's thread
+            work = functools.partial(host.agent.thread.result, work)
+        with ending.shielded() if method in ("close", "quit") else contextlib.nullcontext():
+            return work()
+
+    def answer_all() -> None:
+        pool.serve({"pid": os.getpid()}, answer, limited, until=lambda: host.agent is not None)
+        if agent := host.agent:
+            asyncio.set_event_loop(None)  # ours now runs in the other thread
+            ending.on_interrupted = agent.end_requests
+            agent.thread.lend(lambda: pool.serve(None, answer, limited))
+        ending.begin()
+
     with logging_stack_on_exit():
-        pool.serve(
-            {"pid": os.getpid()},
-            functools.partial(call, host),
-            lambda request: _limited(request, running),
-        )
-    _end()
+        ending.run(answer_all, host.quit)
 
 
 @contextlib.contextmanager
@@ -93,7 +105,7 @@ def _limited(request: dict[str, Any], running: dict[str, Any]) -> Generator[None
     """Enforce the time limit of a call, which may outlive the pool."""
     limit_s = min(request["timeout_s"], threading.TIMEOUT_MAX / 2)
     running.update(job=request.get("job"), deadline_s=time.monotonic() + limit_s)
-    faulthandler.dump_traceback_later(limit_s + OVERTIME_S, exit=True, file=2)
+    faulthandler.dump_traceback_later(limit_s + ending.limit_s + OVERTIME_S, exit=True, file=2)
     dump = event_loop().call_later(DUMP_AT * limit_s, _dump_tasks)
     yield
     dump.cancel()
@@ -107,18 +119,11 @@ def _watch(channel: socket.socket, running: dict[str, Any]) -> None:
     hangup.register(channel, select.POLLRDHUP)
     hangup.poll()
     while job := running.get("job"):
+        names.take(names.ORPHAN)
         if not ProcessId(**job).alive() or time.monotonic() > running["deadline_s"]:
             break
         time.sleep(0.1)
-    _end()
-
-
-def _end() -> None:
-    with contextlib.suppress(OSError):  # without children, it skips the search
-        os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
-        for child in process.descendants():
-            process.kill(child)
-    os.killpg(0, signal.SIGKILL)
+    ending.begin()
 
 
 def _dump_tasks() -> None:

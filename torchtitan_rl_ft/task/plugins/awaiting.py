@@ -10,10 +10,14 @@ import sys
 import threading
 import traceback
 import warnings
-from collections.abc import Generator
+import weakref
+from collections.abc import Awaitable, Generator
 from typing import Any
 
+from torchtitan_rl_ft.task.plugins.cleanup_code import cleans_up, task_frames
+
 _thread = threading.local()
+_calls: weakref.WeakSet[asyncio.Future[Any]] = weakref.WeakSet()
 
 
 def event_loop() -> asyncio.AbstractEventLoop:
@@ -60,8 +64,52 @@ def is_async(function: Any) -> bool:
     return any(map(inspect.iscoroutinefunction, (function, function.__call__)))
 
 
+def as_call(result: Awaitable[Any], loop: asyncio.AbstractEventLoop) -> asyncio.Task[Any]:
+    """Start a call of the user's code as a task, which an ending worker cancels."""
+
+    async def call() -> Any:
+        return await result
+
+    task = loop.create_task(result if inspect.iscoroutine(result) else call())
+    _calls.add(task)
+    return task
+
+
+def calls_in(loop: asyncio.AbstractEventLoop) -> list[asyncio.Task[Any]]:
+    """The unfinished tasks of `as_call`."""
+    return [task for task in asyncio.all_tasks(loop) if task in _calls]
+
+
 def awaited(result: Any) -> Any:
-    return event_loop().run_until_complete(result) if inspect.isawaitable(result) else result
+    if not inspect.isawaitable(result):
+        return result
+    loop = event_loop()
+    task = as_call(result, loop)
+    try:
+        return loop.run_until_complete(task)
+    except BaseException:
+        if task.cancel() and not loop.is_running():  # a signal's handler has raised
+            loop.run_until_complete(asyncio.wait([task]))
+        raise
+
+
+def settle() -> None:
+    """Wait for the calls, and for the tasks that were cancelled with them."""
+    loop = event_loop()
+    while not loop.is_running():
+        cancelled = [t for t in asyncio.all_tasks(loop) if getattr(t, "cancelling", int)()]
+        if not (left := [*calls_in(loop), *cancelled]):
+            return
+        loop.run_until_complete(asyncio.wait(left))
+
+
+def end_tasks(loop: asyncio.AbstractEventLoop) -> None:
+    """Cancel the tasks that are left, as `asyncio.run` does, but let each finish its clean-up."""
+    while not loop.is_running() and (left := asyncio.all_tasks(loop)):
+        for task in left:
+            if not cleans_up(task_frames(task)):
+                task.cancel()
+        loop.run_until_complete(asyncio.wait(left, timeout=1.0))
 
 
 def wait_readable(fd: int) -> None:

@@ -6,6 +6,7 @@ import contextlib
 import faulthandler
 import os
 import signal
+import sys
 from collections.abc import Generator
 from typing import NoReturn
 
@@ -21,6 +22,15 @@ def _exit(status: int) -> NoReturn:
         faulthandler.dump_traceback(2)
         status = status or _logging[os.getpid()]
     _real_exit(status)
+
+
+def log_all_threads() -> None:
+    """Log their stacks in one write, because all workers share the log."""
+    with open(os.memfd_create("stacks"), "w+", errors="replace") as buffer:
+        faulthandler.dump_traceback(buffer)
+        buffer.seek(0)
+        with contextlib.suppress(OSError):
+            os.write(2, buffer.read().encode(sys.getfilesystemencoding(), "replace"))
 
 
 def log_stack_on_signals() -> None:

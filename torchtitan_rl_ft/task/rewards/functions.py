@@ -15,16 +15,17 @@ from typing import Any
 from torchtitan_rl_ft.base.exit_codes import like
 from torchtitan_rl_ft.base.host import open_files
 from torchtitan_rl_ft.base.liveness import clock
+from torchtitan_rl_ft.config.derived.cleanup import user_cleanup_s
 from torchtitan_rl_ft.config.derived.set_rewards import REWARD_KEY, with_own_keys
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.sections import RolloutSection
 from torchtitan_rl_ft.models.images.packs import ImageLost
 from torchtitan_rl_ft.task.plugins.failures import Failure
 from torchtitan_rl_ft.task.plugins.forks.client import advice_on_timeouts
-from torchtitan_rl_ft.task.plugins.protocols import PluginContext, Prompt, Response
+from torchtitan_rl_ft.task.plugins.protocols import PluginContext, Prompt, Response, describe_prompt
 from torchtitan_rl_ft.task.plugins.retries import SHORT_WAIT_S
 from torchtitan_rl_ft.task.plugins.workers.channel import WorkerTimeout
-from torchtitan_rl_ft.task.plugins.workers.process import WorkerDied, WorkerRefused
+from torchtitan_rl_ft.task.plugins.workers.process import Cleanup, WorkerDied, WorkerRefused
 from torchtitan_rl_ft.task.rewards.conventions import SLIME
 from torchtitan_rl_ft.task.rewards.in_script import pool as script_pool
 from torchtitan_rl_ft.task.rewards.judge import Ticket
@@ -137,11 +138,14 @@ class PluginWorkers:
         if self._is_script:
             self._pool = script_pool.ScriptPool(self.name, setup, settings.overtime_s, **closing)
         else:
+            is_users = key != REWARD_KEY or has_users_rewards(setup)
+            limit_s = user_cleanup_s(settings.close_timeout_s) if is_users else 0.0
             self._pool = WorkerPool(
                 functools.partial(spawn, setup),
                 size=settings.workers,
                 concurrency=settings.concurrency,
                 on_crowded=lambda: self._warn_once(CROWDED),
+                cleanup=Cleanup(limit_s, lambda text: settings.warn(f"{self.name}: {text}")),
                 **closing,
             )
         open_files.raise_limit()  # workers inherit it, and each call may hold connections
@@ -288,8 +292,9 @@ class RewardWorkers(PluginWorkers):
     ) -> dict[str, list[Score]] | Failed:
         requests = self._requests(prompt, responses, positions, specs)
         answers: list[dict[str, Any]] = []
+        about = f"the call for {describe_prompt(prompt)}"
         while len(answers) < len(requests):
-            more, failure = await self._ask_with_judges(requests[len(answers) :])
+            more, failure = await self._ask_with_judges(requests[len(answers) :], about)
             if failure and answers:  # it may lack the result of a function that had no judge
                 more, failure = [*(a for a in more if "error" not in a), UNKNOWN], None
             answers += more
@@ -303,7 +308,7 @@ class RewardWorkers(PluginWorkers):
         return found
 
     async def _ask_with_judges(
-        self, requests: Sequence[dict[str, Any]]
+        self, requests: Sequence[dict[str, Any]], about: str
     ) -> tuple[list[Any], Failure | None]:
         """`ask`, for calls that may have questions for a judge."""
         answers: list[dict[str, Any]] = []
@@ -315,7 +320,7 @@ class RewardWorkers(PluginWorkers):
             sent: list[dict[str, Any]] = [each | held for each in requests]
             sent[0]["lists"] = {}  # the worker passes it on to the following calls
             answers, failure = await self.ask(
-                [Question(each["spec"], each, limit_s * len(each["responses"])) for each in sent]
+                [Question(r["spec"], r, limit_s * len(r["responses"]), about) for r in sent]
             )
 
         try:

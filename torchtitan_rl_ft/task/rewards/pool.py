@@ -14,7 +14,7 @@ from torchtitan_rl_ft.base.exit_codes import Transient
 from torchtitan_rl_ft.task.plugins.workers.channel import WorkerTimeout
 from torchtitan_rl_ft.task.plugins.workers.process import (
     CallCancelled,
-    StackLog,
+    Cleanup,
     Worker,
     WorkerDied,
     WorkerRefused,
@@ -35,6 +35,8 @@ class Question:
     function: Hashable
     request: Mapping[str, Any]
     timeout_s: float
+    about: str = "a call"
+    """Names the call if its worker is killed."""
 
 
 @dataclass(eq=False)
@@ -49,8 +51,8 @@ class WorkerPool:
     """At most `size` processes, which `spawn` starts when first needed.
 
     A worker prints a greeting (an object; with "error" if it cannot work), then answers each line
-    on its stdin with one on its stdout, and exits when its stdin closes. A late worker is killed
-    with its subprocesses and replaced: a user's code cannot be trusted to interrupt itself.
+    on its stdin with one on its stdout, and exits when its stdin closes. A late worker is ended
+    with its subprocesses and replaced, and so is one whose caller has left. `cleanup` says how.
 
     `concurrency` limits the calls of all workers together. If it exceeds `size`, calls overlap in a
     worker (`task/plugins/workers/overlap.py`). A call that may have failed because of the others is
@@ -62,7 +64,7 @@ class WorkerPool:
 
     def __init__(
         self,
-        spawn: Callable[[StackLog], Awaitable[Worker]],
+        spawn: Callable[[Cleanup], Awaitable[Worker]],
         *,
         size: int,
         start_timeout_s: float = START_TIMEOUT_S,
@@ -70,6 +72,7 @@ class WorkerPool:
         on_crowded: Callable[[], None] = lambda: None,
         close_timeout_s: float,
         on_close_failed: Callable[[str], None],
+        cleanup: Cleanup | None = None,
     ) -> None:
         self._spawn, self._size, self._on_crowded = spawn, size, on_crowded
         self._start_timeout_s = start_timeout_s
@@ -79,7 +82,7 @@ class WorkerPool:
             lambda: asyncio.Semaphore(concurrency or size)
         )
         self._slots = math.ceil((concurrency or size) / size)
-        self._stacks = StackLog()
+        self._cleanup = cleanup or Cleanup()
         self._calls: dict[Worker, list[_Call]] = {}
         self._idle: list[Worker] = []  # all of their calls are waiting
         self._leaving: set[Worker] = set()  # killed after their last call
@@ -131,11 +134,12 @@ class WorkerPool:
         await asyncio.gather(*map(self._end, self._calls))
 
     async def _end(self, worker: Worker) -> None:
-        """Have `worker` close its functions and exit, or kill it if it cannot answer."""
+        """Have `worker` close its functions and exit, or interrupt it if it cannot answer."""
         if not (worker.ready and worker.usable):
-            return await kill([worker])
+            return await worker.end()
         try:
-            answer = await worker.ask({"close": True}, self._close_timeout_s)
+            worker.work = ""  # `on_close_failed` names it
+            answer = await worker.ask({"close": True}, self._close_timeout_s, cleans_up=True)
             if "error" in answer:
                 self._on_close_failed(answer["error"])
         except WorkerTimeout:
@@ -145,7 +149,7 @@ class WorkerPool:
         except WorkerDied as e:
             self._on_close_failed(f"has failed: {e}")
         finally:
-            await (worker.stop() if worker.ready else kill([worker]))
+            await (worker.stop() if worker.ready else worker.end())
 
     async def _exchange(
         self, call: _Call, questions: Sequence[Question], answers: list[Any], harmless_s: float
@@ -157,6 +161,7 @@ class WorkerPool:
         if calls:
             call.shared = calls[0].shared = True  # the others are marked already
         calls.append(call)
+        worker.work = questions[0].about if len(calls) == 1 else "several calls"
         tasks: list[asyncio.Task[Any]] = []
         blocked_s = 0.0
 
@@ -243,7 +248,7 @@ class WorkerPool:
             raise WorkerDied("its pool is closed")
         self._spawning += 1
         try:
-            worker = await self._spawn(self._stacks)
+            worker = await self._spawn(self._cleanup)
             self._calls[worker] = []
         finally:
             self._spawning -= 1

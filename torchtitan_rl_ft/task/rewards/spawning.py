@@ -16,7 +16,7 @@ from torchtitan_rl_ft.config.derived.plugin_spec import PluginSpec
 from torchtitan_rl_ft.task.plugins.forks import client
 from torchtitan_rl_ft.task.plugins.loading import is_built_in
 from torchtitan_rl_ft.task.plugins.workers.channel import Channel
-from torchtitan_rl_ft.task.plugins.workers.process import StackLog, Worker, died
+from torchtitan_rl_ft.task.plugins.workers.process import Cleanup, Worker, died
 
 WORKER = "torchtitan_rl_ft.task.rewards.worker"
 
@@ -27,14 +27,14 @@ def has_users_rewards(setup: dict[str, Any]) -> bool:
     return setup["key"] == "rl.reward" and is_users
 
 
-async def spawn(setup: dict[str, Any], stacks: StackLog) -> Worker:
+async def spawn(setup: dict[str, Any], cleanup: Cleanup) -> Worker:
     """Start a worker that calls `worker.serve(**setup)`. Raises WorkerDied, OSError."""
     ours, theirs = socket.socketpair()
     with ours, theirs, contextlib.ExitStack() as stack:
         channel = stack.enter_context(contextlib.closing(await Channel.open(ours)))
-        child = await _start(setup, theirs.fileno())
+        child = await _start(setup | {"cleanup_s": cleanup.limit_s}, theirs.fileno())
         try:
-            worker = Worker(channel, child.pid, stacks, child)
+            worker = Worker(channel, child.pid, cleanup, child)
         except ProcessLookupError as e:
             raise died(await child.wait()) from e
         stack.pop_all()

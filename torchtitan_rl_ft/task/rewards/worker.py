@@ -15,6 +15,7 @@ import functools
 import inspect
 import json
 import os
+import socket
 import sys
 import traceback
 from collections.abc import Awaitable, Iterable
@@ -23,6 +24,7 @@ from typing import TYPE_CHECKING, Any
 
 from torchtitan_rl_ft.base.exit_codes import is_transient
 from torchtitan_rl_ft.base.host import hangup
+from torchtitan_rl_ft.base.host.parent_bound import set_death_signal
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.task.plugins import loading
 from torchtitan_rl_ft.task.plugins.awaiting import awaited, event_loop
@@ -31,6 +33,8 @@ from torchtitan_rl_ft.task.plugins.forks import missing
 from torchtitan_rl_ft.task.plugins.parameters import asked_for
 from torchtitan_rl_ft.task.plugins.protocols import PluginContext, Prompt, Response
 from torchtitan_rl_ft.task.plugins.stacks import log_stack_on_signals, logging_stack_on_exit
+from torchtitan_rl_ft.task.plugins.workers import finding
+from torchtitan_rl_ft.task.plugins.workers.ending import END_SIGNAL, ending
 from torchtitan_rl_ft.task.plugins.workers.overlap import OverlappingCalls
 from torchtitan_rl_ft.task.rewards import swift
 from torchtitan_rl_ft.task.rewards.conventions import (
@@ -258,15 +262,17 @@ def refusal(error: ConfigError) -> dict[str, Any]:
     return {"error": str(error), "transient": is_transient(error), "blameless": always_waits(error)}
 
 
-def serve(**setup: Any) -> None:
+def serve(cleanup_s: float = 0.0, **setup: Any) -> None:
     """Load `Functions(**setup)`, and answer requests from stdin on stdout until the pool hangs up.
 
-    An `async` call may go on in the background, and is then answered when it ends.
+    An `async` call may go on in the background, and is then answered when it ends. The calls get
+    `cleanup_s` to clean up when the worker ends. With 0, a signal kills it.
     """
     # The user's code and its subprocesses must neither read requests nor print into the answers. So
     # the channel to the pool gets copies of stdin and stdout. The original stdin then reads
     # /dev/null, and the original stdout writes to stderr.
-    calls = OverlappingCalls(os.dup(0), os.dup(1))
+    requests = os.dup(0)
+    calls = OverlappingCalls(requests, os.dup(1))
     os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
     os.dup2(2, 1)
     try:
@@ -277,15 +283,20 @@ def serve(**setup: Any) -> None:
 
     def answer(request: dict[str, Any]) -> dict[str, Any]:
         if "close" in request:
-            return functions.close()
+            with ending.shielded():
+                return functions.close()
         if "cancel" in request:
             return calls.cancel(request["cancel"])
         call_id = request.pop("id")
         found = functions.start(request)
         return calls.start(call_id, found) if inspect.isawaitable(found) else found
 
-    calls.channel.serve(functions.greeting, answer)
-    functions.close()  # the pool has hung up without that request
+    if cleanup_s:
+        ending.limit_s = cleanup_s
+        ending.listen(socket.socket(fileno=os.dup(requests)))
+        set_death_signal(END_SIGNAL)
+        finding.take(finding.REWARD)
+    ending.run(lambda: calls.channel.serve(functions.greeting, answer), functions.close)
 
 
 def main(setup: dict[str, Any]) -> None:

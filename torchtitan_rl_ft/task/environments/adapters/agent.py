@@ -10,19 +10,17 @@ A request that continues the last exchange of a row extends that row. Any other 
 from __future__ import annotations
 
 import asyncio
-import contextvars
 import copy
 import functools
 import hashlib
 import inspect
-import queue
 import threading
-import weakref
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any
 
 from torchtitan_rl_ft.config.errors import ConfigError, listed, near_miss
+from torchtitan_rl_ft.task.environments.agent_thread import AgentThread
 from torchtitan_rl_ft.task.environments.asking import Ask, Asking, ModelError, Unsupported
 from torchtitan_rl_ft.task.environments.endpoint import Endpoint
 from torchtitan_rl_ft.task.environments.exchanges import Exchange
@@ -30,12 +28,14 @@ from torchtitan_rl_ft.task.environments.masking import Mask
 from torchtitan_rl_ft.task.environments.openai_format import MODEL, Answer
 from torchtitan_rl_ft.task.environments.protocol import Environment, Message, Tool
 from torchtitan_rl_ft.task.environments.results import BadResult
+from torchtitan_rl_ft.task.plugins.awaiting import as_call, end_tasks
+from torchtitan_rl_ft.task.plugins.cleanup_code import cleans_up, task_frames
 from torchtitan_rl_ft.task.plugins.failures import describe_error, is_network_error, wrapped
 from torchtitan_rl_ft.task.plugins.loading import find
 
 GIVEN = ("base_url", "api_key", "model", "messages", "row", "seed", "options")
-STOP_S = 10.0
-"""How long an agent may go on after its episode is closed."""
+STOP_S = 1.0
+"""An agent that goes on for longer after its episode is interrupted, which costs its worker."""
 
 REPLAY_S = 5.0
 """How long a replay waits for the journal's next request while others wait, beyond twice the time
@@ -48,6 +48,10 @@ ONE_CALL = "Too many tool calls in one reply: the limit is 1."
 
 Play = Callable[[Endpoint, dict[str, Any], int], Any]
 """Takes the row and the seed. Returns what a reward function does, or an awaitable of that."""
+
+
+class StillRuns(RuntimeError):
+    """The agent has not returned at the end of its episode."""
 
 
 def load(name: str, options: dict[str, Any]) -> Callable[[], Environment]:
@@ -100,14 +104,14 @@ class _Row:
 
 class AgentEnvironment(Asking):
     def __init__(self, play: Play) -> None:
-        self._play, self._thread = play, _Thread()
+        self._play, self.thread = play, AgentThread()
         self._run: _Run | None = None
         self._rows: list[_Row] = []
         self._follows_journal = True
 
     def reset(self, row: dict[str, Any], seed: int) -> tuple[list[Message], list[Tool]]:
         run = self._run = _Run(Endpoint(self.gate), seed)
-        self._thread.submit(functools.partial(run.main, self._play, row))
+        self.thread.submit(functools.partial(run.main, self._play, row))
         self._rows, self._follows_journal = [], True
         # An episode needs a reply, even if the agent has returned without waiting for it.
         first = self._next(run) or min(
@@ -157,6 +161,11 @@ class AgentEnvironment(Asking):
         run, self._run = self._run, None
         if run is not None:
             run.stop()
+
+    def end_requests(self) -> None:
+        """Wake the agent's threads that wait for a reply."""
+        if run := self._run:
+            run.exchanges.end()
 
     def _next(self, run: _Run) -> Exchange | None:
         """The request to answer. None if the agent has returned. Raises if it has failed."""
@@ -227,22 +236,6 @@ def _reports_limit(error: BaseException) -> bool:
     )
 
 
-class _Thread:
-    """One for all episodes of a worker, because SQLite connections and DSPy's settings belong to
-    the thread that made them. An executor would wait at exit for an agent that does not stop."""
-
-    def __init__(self) -> None:
-        calls: queue.SimpleQueue[Any] = queue.SimpleQueue()
-
-        def serve() -> None:
-            while call := calls.get():
-                contextvars.Context().run(call)
-
-        self.submit = calls.put
-        weakref.finalize(self, calls.put, None)
-        threading.Thread(target=serve, name="agent", daemon=True).start()
-
-
 class _Run:
     """One call of the agent."""
 
@@ -275,14 +268,14 @@ class _Run:
         raise RuntimeError(f"the agent ended with {describe_error(error)}") from error
 
     def stop(self) -> None:
-        """Raises if the agent goes on, so that the worker gets no other episode."""
-        if self._task:
-            self._task.get_loop().call_soon_threadsafe(self._task.cancel)
+        """Raises StillRuns."""
+        if task := self._task:
+            task.get_loop().call_soon_threadsafe(_cancel_unless_cleaning, task)
         self.exchanges.end()
         stopped = self.ended.wait(STOP_S)
         self.endpoint.close()
         if not stopped:
-            raise RuntimeError(f"the agent still runs {STOP_S:g} s after the end of its episode")
+            raise StillRuns(f"the agent still runs {STOP_S:g} s after the end of its episode")
 
     def main(self, play: Play, row: dict[str, Any]) -> None:
         try:
@@ -297,14 +290,16 @@ class _Run:
 
     def _await(self, result: Awaitable[Any]) -> Any:
         loop = _event_loop()
-        self._task = asyncio.ensure_future(result, loop=loop)
+        self._task = as_call(result, loop)
         try:
             return loop.run_until_complete(self._task)
         finally:
-            if left := asyncio.all_tasks(loop):
-                for task in left:
-                    task.cancel()
-                loop.run_until_complete(asyncio.wait(left))
+            end_tasks(loop)
+
+
+def _cancel_unless_cleaning(task: asyncio.Future[Any]) -> None:
+    if not cleans_up(task_frames(task)):
+        task.cancel()
 
 
 @functools.cache

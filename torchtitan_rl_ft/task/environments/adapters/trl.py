@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import functools
 import inspect
 from collections.abc import Callable, Mapping, Sequence
@@ -17,7 +18,7 @@ from torchtitan_rl_ft.task.plugins.awaiting import awaited
 from torchtitan_rl_ft.task.plugins.failures import always_waits, failure
 
 SNAPSHOT_METHODS = ("state_dict", "load_state_dict")
-NOT_TOOLS = ("reset", "get_reward", *SNAPSHOT_METHODS)
+NOT_TOOLS = ("reset", "get_reward", "close", *SNAPSHOT_METHODS)
 
 
 def load(name: str, options: dict[str, Any], tools: Sequence[str]) -> Callable[[], Environment]:
@@ -38,7 +39,10 @@ def load(name: str, options: dict[str, Any], tools: Sequence[str]) -> Callable[[
             return ToolEnvironment(bound, functions)
         instance = awaited(factory(**options))
         if not _has_own_protocol(instance):
-            return ToolEnvironment({None: lambda: instance}, functions)
+            unused = [instance]
+            return ToolEnvironment(
+                {None: lambda: unused.pop() if unused else factory(**options)}, functions
+            )
         if tools:
             raise ConfigError(f"{name!r} has its own step(), so it cannot use environment.tools")
         return instance
@@ -104,6 +108,7 @@ class ToolEnvironment:
         self._factories, self._functions = factories, functions
         self._made: dict[Any, tuple[Any, dict[str, _Tool]]] = {}
         self._tools: dict[str, _Tool] = {}
+        self._playing: list[Any] = []  # the keys of the instances that this episode has reset
 
     def probe(self) -> tuple[bool, bool]:
         """Whether any class gives a reward, and whether all have snapshots. Raises ConfigError."""
@@ -117,6 +122,7 @@ class ToolEnvironment:
             known = listed([repr(each) for each in self._factories], "or")
             raise results.BadResult(f'{known} in the column "environment"', key)
         self.exposed, self._tools = self._instance(key)
+        self._playing = [key]
         if all(message["role"] == "system" for message in prompt):
             prompt.append({"role": "user", "content": ""})
         reset, row["prompt"] = self.exposed.reset, prompt
@@ -142,6 +148,20 @@ class ToolEnvironment:
     def get_reward(self) -> Any:
         return self.exposed.get_reward() if hasattr(self.exposed, "get_reward") else None
 
+    def close(self) -> None:
+        """The next episode gets a new instance, since `close` may undo the constructor's work."""
+        keys, self._playing = self._playing, []
+        if keys and hasattr(self.exposed, "close"):
+            del self._made[keys[0]]
+            awaited(self.exposed.close())
+
+    def close_unused(self) -> None:
+        """Close the instances that have played no episode."""
+        while self._made:
+            _, (instance, _) = self._made.popitem()
+            with contextlib.suppress(AttributeError):  # no `close`, or it needs what `reset` sets
+                awaited(instance.close())
+
     def state_dict(self) -> Any:
         return self.exposed.state_dict()
 
@@ -154,6 +174,9 @@ class ToolEnvironment:
                 instance = awaited(self._factories[key]())
             if not hasattr(instance, "reset") or _has_own_protocol(instance):
                 raise ConfigError(f"{type(instance).__name__} needs a method reset(**row)")
+            if hasattr(instance, "close"):
+                remedy = "close() ends an episode, so give a tool another name"
+                _check_arguments(instance.close, {}, remedy)
             tools = self._functions + [
                 _Tool(getattr(instance, name))
                 for name, _ in inspect.getmembers(type(instance), inspect.isfunction)

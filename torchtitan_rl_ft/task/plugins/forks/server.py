@@ -6,7 +6,7 @@ Each connection to its socket stands for one fork:
     client -> fork     one line: a `client.Program` as JSON
     server -> client   one line with the fork's pid, and at its end one with its return code
 
-The server kills a fork whose client has hung up, and all its descendants when the job has ended. It
+The server ends a fork whose client has hung up, and all its descendants when the job has ended. It
 outlives a killed script for as long as the job does, which may still be saving.
 """
 
@@ -21,6 +21,7 @@ import random
 import select
 import signal
 import socket
+import time
 import traceback
 import warnings
 from collections.abc import Callable
@@ -34,6 +35,8 @@ from torchtitan_rl_ft.base.run_folder import ProcessId
 from torchtitan_rl_ft.task.plugins import objects
 from torchtitan_rl_ft.task.plugins.forks import client, descriptors
 from torchtitan_rl_ft.task.plugins.forks.inheritance import Inheritance
+from torchtitan_rl_ft.task.plugins.workers import finding
+from torchtitan_rl_ft.task.plugins.workers.ending import END_SIGNAL
 
 TITLE = "torchtitan: fork server"
 REAP_EVERY_MS = 1000
@@ -138,6 +141,7 @@ def _serve(
         if job:
             _Forks(listener, job[0], inheritance).serve()
     finally:
+        _let_workers_end()
         _kill(process.descendants())
         with contextlib.suppress(ChildProcessError):
             while True:
@@ -158,7 +162,7 @@ class _Forks:
             for pid, (connection, _) in self._running.items():
                 if connection.fileno() in ready:
                     self._poll.unregister(connection)
-                    _kill([ProcessId.of(pid)])
+                    _end(ProcessId.of(pid))
             self._reap()
             if self._listener.fileno() in ready:
                 with contextlib.suppress(OSError):  # the client tries again
@@ -219,6 +223,24 @@ class _Forks:
 def _send(connection: socket.socket, number: int) -> None:
     with contextlib.suppress(ConnectionError):
         connection.sendall(b"%d\n" % number, socket.MSG_NOSIGNAL)
+
+
+def _end(fork: ProcessId) -> None:
+    """Workers clean up and end themselves, also those that a template has forked."""
+    if finding.name_of(fork.pid) in (finding.REWARD, finding.TEMPLATE):
+        process.kill(fork, END_SIGNAL)
+    else:
+        _kill([fork])
+
+
+def _let_workers_end() -> None:
+    """Any are left only if the job's supervisor was killed."""
+    deadline_s = time.monotonic() + 0.8 * EXIT_WAIT_S
+    workers = [p for p in process.descendants() if finding.name_of(p.pid) in finding.ALL]
+    for worker in workers:
+        process.kill(worker, END_SIGNAL)
+    while any(map(process.can_run, workers)) and time.monotonic() < deadline_s:
+        time.sleep(0.05)
 
 
 def _kill(roots: list[ProcessId]) -> None:

@@ -4,5 +4,6 @@
 
 The pools, `task/rewards/pool.py` and `task/environments/pool.py`, decide how workers start, which
 one gets a call, and what a failure means. `overlap.py` lets a worker run several `async` calls at
-once.
+once. `ending.py` interrupts a worker's calls so that they clean up, and `finding.py` lets the
+supervisor wait for that.
 """

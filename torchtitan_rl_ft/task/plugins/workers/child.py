@@ -35,16 +35,18 @@ class ParentChannel:
 
     def serve(
         self,
-        greeting: Json,
+        greeting: Json | None,
         call: Callable[[Json], Json],
         during: Callable[[Json], contextlib.AbstractContextManager[Any]] = contextlib.nullcontext,
+        until: Callable[[], bool] = lambda: False,
     ) -> None:
-        """Send `greeting`, then answer requests until the parent hangs up. Each `call` runs inside
-        `during(request)`."""
+        """Send `greeting`, then answer requests until the parent hangs up or `until` holds. Each
+        `call` runs inside `during(request)`."""
         pid = os.getpid()
         with contextlib.suppress(ConnectionError):
-            self.send(greeting)
-            while (request := self.receive()) is not None:
+            if greeting is not None:
+                self.send(greeting)
+            while not until() and (request := self.receive()) is not None:
                 with during(request):
                     answer = call(request)
                     if os.getpid() != pid:  # the user's code has forked, and both have returned

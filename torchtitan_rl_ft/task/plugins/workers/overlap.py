@@ -19,7 +19,13 @@ import time
 from collections.abc import Awaitable
 from concurrent.futures import ThreadPoolExecutor
 
-from torchtitan_rl_ft.task.plugins.awaiting import awaited, event_loop, log_waiting, wait_readable
+from torchtitan_rl_ft.task.plugins.awaiting import (
+    as_call,
+    awaited,
+    event_loop,
+    log_waiting,
+    wait_readable,
+)
 from torchtitan_rl_ft.task.plugins.workers.child import Json, ParentChannel
 
 TICK_S = 0.02
@@ -43,7 +49,7 @@ class OverlappingCalls:
     def start(self, call_id: int, call: Awaitable[Json]) -> Json:
         """Run `call` until it first waits."""
         stalled_s, began_s = self._tick(), time.monotonic()
-        task = event_loop().create_task(self._run(call_id, call))
+        task = as_call(self._run(call_id, call), event_loop())
         awaited(asyncio.sleep(0))
         if task.done():
             return task.result()

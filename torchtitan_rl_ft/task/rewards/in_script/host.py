@@ -18,6 +18,7 @@ from torchtitan_rl_ft.config.derived.plugin_spec import PluginSpec
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.task.plugins import loading, objects
 from torchtitan_rl_ft.task.plugins.awaiting import awaited, borrowing_thread
+from torchtitan_rl_ft.task.plugins.cleanup_code import cleans_up, thread_frames
 from torchtitan_rl_ft.task.plugins.forks.client import address
 from torchtitan_rl_ft.task.plugins.sources import is_users
 from torchtitan_rl_ft.task.plugins.workers import quick_json
@@ -26,7 +27,7 @@ from torchtitan_rl_ft.task.rewards.in_script.pool import SOCKET
 from torchtitan_rl_ft.task.rewards.worker import Functions, RewardWorker, close_all, refusal
 
 AGAIN_S = 2.0
-"""How long an abandoned call may clean up. It may also have caught the exception."""
+"""How long an abandoned call may go on, unless it cleans up. It may have caught the exception."""
 
 _STOPPING = {"error": "the script is stopping", "transient": True, "blameless": True}
 
@@ -63,6 +64,7 @@ class RewardHost:
         self._pid, self._imports = os.getpid(), _Imports()
         self._deadline_s: float | None = None  # of the running call
         self._spared_until_s = 0.0
+        self._cleanup_s, self._cleans_until_s = 0.0, 0.0
         self._shared: dict[int, RewardWorker] = {}  # of the files that the job has imported
 
     def serve(self, timeout_s: float) -> None:
@@ -84,6 +86,10 @@ class RewardHost:
         if self._deadline_s is None or (now_s := time.monotonic()) < self._spared_until_s:
             return
         if self.is_stopping or now_s > self._deadline_s:
+            frames = thread_frames(frame, RewardHost._in_time.__code__)
+            if now_s < self._cleans_until_s and cleans_up(frames):
+                return
+            self._cleans_until_s = self._cleans_until_s or now_s + self._cleanup_s
             self.is_stopping, self._spared_until_s = True, now_s + AGAIN_S
             stack = "".join(traceback.format_stack(frame))
             print(f"The job has ended, and its reward is still at:\n{stack}", file=sys.stderr)
@@ -141,6 +147,7 @@ class RewardHost:
         if self.is_stopping:
             return _STOPPING
         if "load" in request:
+            self._cleanup_s = request.get("cleanup_s", 0.0)
             return self._load(connection, request["load"])
         assert connection.functions is not None
         answer = awaited(connection.functions.start(request))

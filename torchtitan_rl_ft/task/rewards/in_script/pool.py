@@ -9,6 +9,7 @@ import socket
 from collections.abc import Callable, Generator, Sequence
 from typing import Any
 
+from torchtitan_rl_ft.config.derived.cleanup import user_cleanup_s
 from torchtitan_rl_ft.task.plugins.forks.client import address
 from torchtitan_rl_ft.task.plugins.retries import CallsKeepFailing
 from torchtitan_rl_ft.task.plugins.workers.channel import Channel, WorkerTimeout
@@ -62,8 +63,9 @@ class ScriptPool:
             with address(os.environ[HOST_ENV], SOCKET) as path:
                 connection.connect(path)
             self._channel = await Channel.open(connection)
+        request = {"load": self._setup, "cleanup_s": user_cleanup_s(self._close_timeout_s)}
         try:
-            greeting = await self._ask({"load": self._setup}, START_TIMEOUT_S)
+            greeting = await self._ask(request, START_TIMEOUT_S)
         except WorkerTimeout as e:
             late = f"the script has not loaded {self._name} within {START_TIMEOUT_S:g} s"
             raise WorkerRefused({"error": late, "transient": True}) from e
