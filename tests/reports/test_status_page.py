@@ -158,6 +158,16 @@ async def test_responses_of_the_nearest_kept_step(client, resolved):
     assert [await get(wrong) for wrong in ("-1", "../1", "1.5")] == [400] * 3
 
 
+async def test_episodes_and_entropy_have_curves(client, resolved):
+    episodes = {"episodes/turns/mean": 2.5, "episodes/calls": 8, "episodes/call_errors": 2}
+    rows = [{"step": 1, "entropy/mean": 0.5} | episodes, {"step": 2, "episodes/calls": 0}]
+    resolved.run_folder.metrics.write_text("".join(json.dumps(row) + "\n" for row in rows))
+    async with client.get("/api/status") as answer:
+        curves = (await answer.json())["curves"]
+    found = [curves[name] for name in ("entropy", "turns", "tool_errors")]
+    assert found == [[[1, 0.5]], [[1, 2.5]], [[1, 0.25]]]
+
+
 async def test_each_reward_function_has_a_curve_without_undone_steps(client, resolved):
     rows = [{"step": n, "rewards/a/mean": n, "rewards/a/size/mean": 9} for n in (1, 2, 3)]
     rows.append({"step": 2, "rewards/a/mean": None, "rewards/b/mean": 5})

@@ -130,10 +130,16 @@ function vitals(s, step) {
   plotSpikes("gap", engines.length ? engines.reverse() : one("logprob_gap"), step, `${engines.length ? "each engine" : "all engines"} against the trainer`);
   plotSpikes("norm", one("grad_norm"), step, "before clipping");
   plotSpikes("length", one("response_tokens"), step, "mean tokens");
-  if (!$("truncated").dataset.hover) {
-    set($("truncated-at"), "cut at the length limit");
-    plot("truncated", one("truncated"), [0, Math.max(0.1, ...s.curves.truncated.map((p) => p[1]))], step, (v) => +(100 * v).toFixed(1) + " %");
-  }
+  const share = (name, about) => {
+    if ($(name).dataset.hover) return;
+    set($(name + "-at"), about);
+    plot(name, one(name), [0, Math.max(0.1, ...s.curves[name].map((p) => p[1]))], step, (v) => +(100 * v).toFixed(1) + " %");
+  };
+  const shows = (name) => !($(name + "-card").hidden = !s.curves[name].length);
+  share("truncated", "cut at the length limit");
+  if (shows("entropy")) plotSpikes("entropy", one("entropy"), step, "nats per token");
+  if (shows("turns")) plotSpikes("turns", one("turns"), step, "mean replies of an episode");
+  if (shows("tool_errors")) share("tool_errors", "of all tool calls");
 }
 function quorum(q, s) {
   facts($("quorum"), q ? [

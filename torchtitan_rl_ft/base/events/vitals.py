@@ -15,8 +15,13 @@ VITALS = {
     "response_tokens": "response_tokens/mean",
     "truncated": "truncated/fraction",
     "logprob_gap": "logprob_diff/mean",
+    "entropy": "entropy/mean",
+    "turns": "episodes/turns/mean",
 }
 """The key of `metrics.jsonl` for each curve."""
+
+TOOL_ERRORS = "tool_errors"
+"""The curve of the share of tool calls that have returned an error."""
 
 ENGINE_GAP = "logprob_diff/engine/"
 """Followed by an engine's name, it is the key of that engine's log-prob gap."""
@@ -74,7 +79,7 @@ def engine_gaps(row: Row) -> dict[str, float]:
 
 class Vitals:
     def __init__(self) -> None:
-        self.curves = {name: PeakCurve() for name in VITALS}
+        self.curves = {name: PeakCurve() for name in (*VITALS, TOOL_ERRORS)}
         self.engine_gaps: dict[str, PeakCurve] = {}
         self.rewards: dict[str, Curve] = {}  # by reward function
         self.sets: dict[str, Curve] = {}  # the mean reward, by set of a mixture
@@ -97,6 +102,8 @@ class Vitals:
         for name, key in VITALS.items():
             if (value := row.get(key)) is not None:
                 self.curves[name].add(step, value)
+        if calls := row.get("episodes/calls"):
+            self.curves[TOOL_ERRORS].add(step, (row.get("episodes/call_errors") or 0) / calls)
         for name, gap in engine_gaps(row).items():
             if name not in self.engine_gaps:
                 self.engine_gaps[name] = PeakCurve()
