@@ -84,6 +84,9 @@ class Game:
     async def acquire(self, fresh):
         return self
 
+    def name(self, episode):
+        pass
+
     async def reset(self, row, seed, expected):
         return row["prompt"], []
 
