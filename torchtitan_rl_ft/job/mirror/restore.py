@@ -25,7 +25,7 @@ from torchtitan_rl_ft.job.mirror.store import MirrorRefused, Store
 from torchtitan_rl_ft.journal.errors import JournalError
 
 
-def continues_from(job: Resolved, held: Manifest) -> bool:
+def continues_from(job: Resolved, identity: Identity, held: Manifest) -> bool:
     """Whether the job must download `held`. Writes nothing. Raises ConfigError, OSError."""
     run, url = job.run_folder, job.get(KEY)
     try:
@@ -46,7 +46,7 @@ def continues_from(job: Resolved, held: Manifest) -> bool:
         )
     if (first := RunFolder(held.folder)).path == run.path:
         return True
-    if not _is_of(run, held) and (keys := Identity(job).differences(held.experiment)):
+    if not _is_of(run, held) and (keys := identity.differences(held.experiment)):
         raise ConfigError(
             f"the mirror {url} holds another run ({held.folder} on {held.host}, at step "
             f"{held.step}), which differs in {', '.join(keys)}: name another {KEY}. To continue "
@@ -69,12 +69,12 @@ def _is_of(folder: RunFolder, held: Manifest) -> bool:
     return own is not None and own.run == held.run
 
 
-def require_no_rival(job: Resolved, store: Store, held: Manifest | None) -> None:
+def require_no_rival(job: Resolved, identity: Identity, store: Store, held: Manifest | None) -> None:
     """Refuse a job that would compete with a running one. Only the same experiment on another host
     may, because it replaces a lost machine. Raises ConfigError, MirrorError."""
     if (writer := Writer.of(store)) is None or writer.has_ended(held):
         return
-    keys = Identity(job).differences(writer.experiment)
+    keys = identity.differences(writer.experiment)
     if held and (own := Lineage.of(job.run_folder)) and len(own.rollbacks) > len(held.rollbacks):
         keys = [*keys, "a rollback"]
     is_twin = not held and writer.is_here and writer.folder != str(job.run_folder.path)
@@ -89,12 +89,12 @@ def require_no_rival(job: Resolved, store: Store, held: Manifest | None) -> None
 def restore(job: Resolved) -> None:
     """Download the newest whole upload. The caller holds the run folder's lock. Raises ConfigError,
     OSError."""
-    store = Store(job.get(KEY))
+    store, identity = Store(job.get(KEY)), Identity(job)
 
     def download(held: Manifest) -> None:
-        if continues_from(job, held):
-            require_no_rival(job, store, held)
-            changes = Identity(job).differences(held.experiment)
+        if continues_from(job, identity, held):
+            require_no_rival(job, identity, store, held)
+            changes = identity.differences(held.experiment)
             if changes:
                 say(f"this job differs from the mirror's last one in {', '.join(changes)}")
             Download(store, held, job).run(lasts=bool(changes and held.step))

@@ -8,6 +8,7 @@ from pathlib import Path
 
 from torchtitan_rl_ft.base.stored_run import StoredRun
 from torchtitan_rl_ft.config.derived.mirror import KEY, mirror_of, scheme_of
+from torchtitan_rl_ft.job.mirror.identity import Identity
 from torchtitan_rl_ft.job.mirror.manifest import Manifests
 from torchtitan_rl_ft.job.mirror.restore import continues_from, require_no_rival
 from torchtitan_rl_ft.job.mirror.store import MirrorError, MirrorRefused, Store
@@ -40,15 +41,16 @@ def mirror(start: Start) -> Iterator[Finding]:
         return
     yield from (warning(f"the mirror {url}: {problem}") for problem in found.damage)
     held = start.mirrored = found.newest
+    identity = Identity(job)
     if held is None:
         may_compete = not StoredRun(run.journal).was_used()
-    elif continues_from(job, held):
+    elif continues_from(job, identity, held):
         start.downloads, may_compete = True, not start.is_real  # the download asks too
     else:  # a download of a run that may still be going on
         may_compete = (held.folder, held.host) != (str(run.path), socket.gethostname())
     try:
         if may_compete:
-            require_no_rival(job, store, held)
+            require_no_rival(job, identity, store, held)
     except MirrorError:
         if held is None or start.downloads:  # otherwise the folder is enough
             raise
