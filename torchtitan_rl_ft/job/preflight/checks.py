@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 
-from torchtitan_rl_ft.config.derived.start_state import holds_run
-from torchtitan_rl_ft.config.planning.layout.choices import earlier_job
+from torchtitan_rl_ft.config.planning.layout.choices import run_has
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.job.preflight.findings import Finding, refusal, warning
 from torchtitan_rl_ft.job.preflight.rules import (
@@ -133,7 +132,7 @@ def check_inputs(resolved: Resolved) -> CheckReport:
     problems = [*ranges, *(p for rule in INPUT_RULES for p in rule(job))]
     if problems:
         return CheckReport(problems)
-    found = _judged(job, INPUT_MISTAKES, continues=False)
+    found = judged(resolved, (m for rule in INPUT_MISTAKES for m in rule(job)), continues=False)
     warnings = [w for rules in (environment, evaluation) for w in rules.warnings(job)]
     return CheckReport(found.problems, [*found.warnings, *warnings])
 
@@ -155,7 +154,7 @@ def all_problems(job: CheckedJob) -> list[str]:
 def all_mistakes(job: CheckedJob, *, continues: bool) -> CheckReport:
     """For a job without problems. `continues`: its run exists, but is not in the folder yet."""
     rules = (*MISTAKES, *(TRAINING_MISTAKES if job.plan.trains else ()))
-    return _judged(job, rules, continues=continues)
+    return judged(job.resolved, (m for rule in rules for m in rule(job)), continues=continues)
 
 
 def all_warnings(job: CheckedJob) -> list[str]:
@@ -163,17 +162,10 @@ def all_warnings(job: CheckedJob) -> list[str]:
     return [w for rules in (*modules, replica_groups) for w in rules.warnings(job)]
 
 
-def _judged(
-    job: CheckedJob, rules: Iterable[Callable[[CheckedJob], Iterable[Mistake]]], *, continues: bool
-) -> CheckReport:
+def judged(job: Resolved, found: Iterable[Mistake], *, continues: bool) -> CheckReport:
     """A mistake that the run already has is only a warning, because a run must resume."""
     report = CheckReport()
-    for mistake in (found for rule in rules for found in rule(job)):
-        is_old = continues or run_has(job.resolved, mistake)
+    for mistake in found:
+        is_old = continues or run_has(job, mistake.keys)
         (report.warnings if is_old else report.problems).append(mistake.text)
     return report
-
-
-def run_has(job: Resolved, mistake: Mistake) -> bool:
-    earlier = earlier_job(job) or job
-    return holds_run(job) and all(earlier.get(key) == job.get(key) for key in mistake.keys)

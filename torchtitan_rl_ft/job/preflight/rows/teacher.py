@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import tempfile
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -20,8 +21,8 @@ from torchtitan_rl_ft.config.derived.sglang_arguments import SGLangArguments
 from torchtitan_rl_ft.config.planning.placement import engine_arguments
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.sections import EngineGroup
-from torchtitan_rl_ft.job.preflight.checks import run_has
-from torchtitan_rl_ft.job.preflight.findings import Finding, refusal, warning
+from torchtitan_rl_ft.job.preflight.checks import judged
+from torchtitan_rl_ft.job.preflight.findings import Finding, refusal
 from torchtitan_rl_ft.job.preflight.rules.job import Mistake
 from torchtitan_rl_ft.job.preflight.start import Start
 from torchtitan_rl_ft.models.hf_config import ModelConfigError
@@ -39,19 +40,18 @@ def fits_policy(start: Start) -> Iterator[Finding]:
     if group is None or not start.plan.generates:
         return
     folder = frozen_preview(job.run_folder, group)
+    where, mistakes = job.where("rl.teacher"), []
     try:
         problems = list(_too_short(job, group, folder))
-        if start.has_model and (problem := _other_tokens(start, folder)):
-            if not isinstance(problem, Mistake):
-                problems.append(problem)
-            elif start.downloads or run_has(job, problem):  # a run must resume
-                yield warning(f"{job.where('rl.teacher')}: {problem.text}")
-            else:
-                problems.append(problem.text)
+        found = _other_tokens(start, folder) if start.has_model else None
+        if isinstance(found, Mistake):
+            mistakes.append(replace(found, text=f"{where}: {found.text}"))
+        elif found:
+            problems.append(found)
     except ModelConfigError as e:
         problems = [like(e, str(e))]
-    for problem in problems:
-        yield refusal(like(problem, f"{job.where('rl.teacher')}: {problem}"))
+    yield from (refusal(like(problem, f"{where}: {problem}")) for problem in problems)
+    yield from judged(job, mistakes, continues=start.downloads).findings()
 
 
 def _too_short(job: Resolved, group: EngineGroup, folder: Path) -> Iterator[str]:
