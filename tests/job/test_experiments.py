@@ -1,5 +1,6 @@
 """No job gets another's result, and none trains on the scores of another reward."""
 
+import asyncio
 import contextlib
 import json
 import shutil
@@ -18,7 +19,7 @@ from torchtitan_rl_ft.base.run_folder import CALLER_ENV, CALLER_ID_ENV, RunFolde
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved, resolve
 from torchtitan_rl_ft.config.schema.keys import load_schema
-from torchtitan_rl_ft.job import failed_code, rescoring, run_lock, setup
+from torchtitan_rl_ft.job import experiment, failed_code, rescoring, run_lock, setup
 from torchtitan_rl_ft.job.preflight.inputs import opened
 from torchtitan_rl_ft.job.roles import supervisor
 from torchtitan_rl_ft.journal.episode_turns import TurnRow
@@ -28,6 +29,7 @@ from torchtitan_rl_ft.rollout.outdated_samples import reissue_outdated
 from torchtitan_rl_ft.task.plugins import objects
 from torchtitan_rl_ft.task.plugins.retries import CallsKeepFailing
 from torchtitan_rl_ft.task.plugins.sources import used_mark, written_mark
+from torchtitan_rl_ft.task.rewards.weighted import open_rewards
 
 ALLOW = "--recovery.allow_changes"
 SAVED, SEALED = 4, FIRST.sealed
@@ -192,7 +194,7 @@ def fail_in(call):
 
 
 def keep_failing(spec="reward.py:score"):
-    error = CallsKeepFailing(f"rl.reward = '{Path.cwd()}/{spec}' failed on row 1", may_pass=True)
+    error = CallsKeepFailing("it failed on row 1", [f"{Path.cwd()}/{spec}"], may_pass=True)
     raise ConfigError(str(error)) from error
 
 
@@ -217,6 +219,15 @@ def test_a_failure_excuses_no_other_code():
     assert "reward.py" in refusal()
     fail_in(lambda: exec(compile("1 / 0", f"{Path.cwd()}/reward.py", "exec")))  # as a data source
     resume()
+
+
+def test_a_worker_tells_which_plugin_it_cannot_load():
+    Path("rules.py").write_text("raise ValueError('not like reward.py:score')")
+    edit("job.toml", "reward.py:score?url=http://a/v1/score", "reward.py:score,rules.py:score")
+    resume(ALLOW)
+    with opened(job := configured()) as inputs:
+        fail_in(lambda: asyncio.run(open_rewards(job, inputs.context, print)))
+    assert experiment.history(job)[-1].failed == [f"{Path.cwd()}/rules.py"]
 
 
 def test_a_failure_that_a_restart_has_cured_excuses_nothing():

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import contextlib
-import re
 import traceback
 from collections.abc import Generator
 
+from torchtitan_rl_ft.config.derived.plugin_spec import PluginSpec
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.job import experiment, user_code
@@ -33,15 +33,13 @@ def _note(job: Resolved, failed: list[str] | None) -> None:
 
 
 def _failed_in(job: Resolved, error: Exception) -> list[str] | None:
-    """An error of a worker names its plug-in, and one of this process has the user's frames."""
+    """An error of a worker carries its plug-ins, and one of this process has the user's frames."""
     errors = [*wrapped(error)]
-    said = "\n".join(str(e) for e in errors if isinstance(e, CallsKeepFailing | WorkerRefused))
+    of_workers = [e for e in errors if isinstance(e, CallsKeepFailing | WorkerRefused)]
     frames = (frame for e in errors for frame, _ in traceback.walk_tb(e.__traceback__))
     files = {frame.f_code.co_filename for frame in frames}
     found = {file for file in files if file.endswith(".py") and is_users(file)}
-    for key, specs in user_code.with_libraries(job).items():
-        is_environment = key == job.sections.environment.key and said.startswith(key)
-        for spec in specs:
-            if is_environment or re.search(re.escape(f"{spec.location}:{spec.name}") + r"\b", said):
-                found.add(spec.key)
-    return sorted(found) if found or said else None
+    by_key = user_code.with_libraries(job)
+    for name in (name for e in of_workers for name in e.plugins):
+        found.update(spec.key for spec in by_key.get(name, [PluginSpec.parse(name)]) if spec.key)
+    return sorted(found) if found or of_workers else None

@@ -231,9 +231,8 @@ class EnvironmentEpisode(Episode):
         if abandons and error.killed:
             return await self._end("abandoned", str(error))
         if self._tries is None:
-            self._tries = Tries(
-                self._retries, self._environment.code, self._environment.pool.control
-            )
+            pool = self._environment.pool
+            self._tries = Tries(self._retries, self._environment.code, pool.control, pool.plugins)
         repeatable = not abandons or error.disconnected
         verdict = await self._tries.failed(failure, [self.index], repeatable=repeatable)
         if verdict is not Verdict.RETRY:
@@ -477,7 +476,7 @@ class EnvironmentEpisode(Episode):
         result = await attempt()
         if isinstance(result, Failure) and self._retries is not None:
             key = reward_key(self._environment.config, self._prompt.data_set)
-            tries = Tries(self._retries, f"{key} = {spec!r}", self._environment.pool.control)
+            tries = Tries(self._retries, f"{key} = {spec!r}", self._environment.pool.control, [spec])
             with contextlib.closing(tries):
                 while isinstance(result, Failure):
                     if await tries.failed(result, [self.index]) is not Verdict.RETRY:

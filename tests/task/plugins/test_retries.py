@@ -338,7 +338,7 @@ async def test_a_brief_failure_in_an_evaluation_does_not_wait_for_the_control():
     control = Control(slow_repeat)
     control.offer(lambda: "a call")
     waits = EvaluationWaits(EnvironmentSection(), EventList(), SAMPLES)
-    tries, began_s = Tries(Retries(waits, "group", Prompt("1>")), "code", control), clock.now()
+    tries, began_s = Tries(Retries(waits, "group", Prompt("1>")), "code", control, []), clock.now()
     assert [await tries.failed(Failure("away"), [0]) for _ in range(4)] == [Verdict.RETRY] * 4
     assert clock.now() - began_s < 4
 
@@ -356,7 +356,7 @@ async def test_waiting_samples_share_one_test_of_the_control(tmp_path):
     losses = Losses(tmp_path / "history.json", config, batches=100)
     waits = TrainingWaits(config.environment, EventList(), losses)
     retries = Retries(waits, "group", Prompt("1>"))
-    tries = [Tries(retries, "code", control) for _ in range(5000)]
+    tries = [Tries(retries, "code", control, []) for _ in range(5000)]
     verdicts = await asyncio.gather(*(each.failed(Failure("away"), [0]) for each in tries))
     assert set(verdicts) == {Verdict.RETRY} and waits.samples == 5000 and len(tests) == 1
     for each in tries:
@@ -374,7 +374,7 @@ async def test_the_last_call_that_an_outage_has_left_hanging_is_tried_again(tmp_
     control.offer(lambda: "a call")
     losses = Losses(tmp_path / "history.json", config, batches=1)
     retries = Retries(TrainingWaits(config.environment, EventList(), losses), "g", Prompt("1>"))
-    others, last = Tries(retries, "code", control), Tries(retries, "code", control)
+    others, last = Tries(retries, "code", control, []), Tries(retries, "code", control, [])
     late = Failure("no answer", timed_out=True)
     await others.failed(late, range(GROUPS * SAMPLES - 1))
     assert await last.failed(late, [0], repeatable=repeatable) is Verdict.RETRY
@@ -396,7 +396,7 @@ def tries_of_a_new_job(folder, control_works=True, **environment):
     control.offer(lambda: "a call")
     losses = Losses(folder / "history.json", config, batches=0)
     retries = Retries(TrainingWaits(config.environment, EventList(), losses), "g", Prompt("1>"))
-    return Tries(retries, "code", control)
+    return Tries(retries, "code", control, [])
 
 
 @pytest.mark.parametrize("repeatable", [True, False])

@@ -25,6 +25,7 @@ from torchtitan_rl_ft.task.environments.protocol import Message
 from torchtitan_rl_ft.task.plugins import loading
 from torchtitan_rl_ft.task.plugins.awaiting import awaited, end_tasks, event_loop
 from torchtitan_rl_ft.task.plugins.failures import failure
+from torchtitan_rl_ft.task.plugins.load_errors import naming
 from torchtitan_rl_ft.task.plugins.typed_json import Tag, join
 from torchtitan_rl_ft.task.plugins.workers.ending import ending
 from torchtitan_rl_ft.task.rewards.conventions import TRL, detect, uses_environments
@@ -202,7 +203,7 @@ class EnvironmentHost:
 
     def _reward(self, spec: str) -> RewardWorker:
         if spec not in self._rewards:
-            with seeding.apart():
+            with seeding.apart(), naming(spec):
                 self._rewards[spec] = RewardWorker(spec, **self._setup.reward_context)
         return self._rewards[spec]
 
@@ -220,7 +221,8 @@ def _call_id(*identity: Any) -> str:
 
 def _needs_instance(spec: str) -> bool:
     try:
-        function = loading.find("rl.reward", spec)
+        with naming(spec):
+            function = loading.find("rl.reward", spec)
     except ConfigError:
         if b"environments" in loading.source_of(PluginSpec.parse(spec)):
             raise

@@ -381,6 +381,8 @@ class EnvironmentPool:
         config = resolved.sections.environment
         run = resolved.run_folder
         self._config = config
+        self.plugins = [config.key, *(spec for _, spec in config.plugins)]
+        """Names the environment's code to the job, if it fails."""
         self._warn = warn
         self._step = step
         self.epochs_per_step = 0.0
@@ -445,6 +447,7 @@ class EnvironmentPool:
             except (WorkerDied, WorkerTimeout, OSError) as e:
                 if isinstance(e, WorkerRefused):
                     logger.info("the environment failed to load:\n%s", e.failure.traceback)
+                    e.plugins = e.plugins or pool.plugins
                 named = str(e).startswith(("environment.", "rl.reward"))
                 problem = str(e) if named else f"{key} = {resolved.get(key)!r}: {e}"
                 problem = with_own_keys(problem, spec_keys(resolved.sections))

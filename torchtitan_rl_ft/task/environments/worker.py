@@ -25,7 +25,7 @@ from torchtitan_rl_ft.task.environments.results import BadResult
 from torchtitan_rl_ft.task.plugins.awaiting import event_loop, log_waiting, wait_readable
 from torchtitan_rl_ft.task.plugins.failures import always_waits, failure, wrapped
 from torchtitan_rl_ft.task.plugins.forks import missing
-from torchtitan_rl_ft.task.plugins.load_errors import may_pass
+from torchtitan_rl_ft.task.plugins.load_errors import may_pass, plugins_of
 from torchtitan_rl_ft.task.plugins.stacks import logging_stack_on_exit
 from torchtitan_rl_ft.task.plugins.workers.child import ParentChannel
 from torchtitan_rl_ft.task.plugins.workers.ending import ending
@@ -68,8 +68,10 @@ def _call(host: EnvironmentHost, request: dict[str, Any]) -> dict[str, Any]:
 
 
 def _outlook(request: dict[str, Any], error: BaseException) -> dict[str, Any]:
-    """Whether a later start may load the environment."""
-    return {"transient": may_pass(error)} if request["method"] in ("load", "describe") else {}
+    """Whether a later start may load the environment, and which reward prevents it."""
+    if request["method"] not in ("load", "describe"):
+        return {}
+    return {"transient": may_pass(error), "plugins": plugins_of(error)}
 
 
 def serve(host: EnvironmentHost, channel: socket.socket) -> None:

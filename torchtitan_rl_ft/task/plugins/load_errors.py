@@ -5,6 +5,8 @@ An environment's interpreter imports this module, so it must work on Python 3.10
 
 from __future__ import annotations
 
+import contextlib
+from collections.abc import Generator
 import traceback
 
 from torchtitan_rl_ft.base.exit_codes import names_gpu_fault, transient_if
@@ -43,3 +45,23 @@ def _is_hubs_outage(error: BaseException) -> bool:
         return is_outage(error)
     except ImportError:  # in an environment's interpreter
         return always_waits(error) and getattr(error, "response", None) is None
+
+
+class _NotLoaded(ConfigError):
+    def __init__(self, problems: list[str], spec: str) -> None:
+        super().__init__(problems)
+        self.spec = spec
+
+
+@contextlib.contextmanager
+def naming(spec: str) -> Generator[None]:
+    """Have a ConfigError of the block carry the spec of the plug-in that it loads."""
+    try:
+        yield
+    except ConfigError as e:
+        raise _NotLoaded(e.problems, spec) from e
+
+
+def plugins_of(error: BaseException) -> list[str]:
+    """The spec that `naming` has added to the error, if any."""
+    return [error.spec] if isinstance(error, _NotLoaded) else []

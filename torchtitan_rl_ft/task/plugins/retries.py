@@ -55,11 +55,11 @@ FAULT_S = 15.0
 
 class CallsKeepFailing(Exception):
     """The wait for failed calls has reached its limit. `may_pass` says whether the same code has
-    scored a batch before, so that a resume may work."""
+    scored a batch before, so that a resume may work. `plugins` are as in `Tries`."""
 
-    def __init__(self, message: str, may_pass: bool) -> None:
+    def __init__(self, message: str, plugins: Sequence[str], may_pass: bool) -> None:
         super().__init__(message)
-        self.may_pass = may_pass
+        self.plugins, self.may_pass = plugins, may_pass
 
 
 class Verdict(enum.Enum):
@@ -89,10 +89,13 @@ class Tries:
         retries: The call's prompt group.
         code: Names the user's code in messages, by its key.
         control: Tests whether that code works for other input.
+        plugins: The specs of that code. A key stands for all that it names.
     """
 
-    def __init__(self, retries: Retries, code: str, control: Control) -> None:
-        self.retries, self.code, self.control = retries, code, control
+    def __init__(
+        self, retries: Retries, code: str, control: Control, plugins: Sequence[str]
+    ) -> None:
+        self.retries, self.code, self.control, self.plugins = retries, code, control, plugins
         self.samples: Sequence[int] = ()
         """The positions in the group of the samples that wait."""
         self.failure = Failure("")
@@ -327,7 +330,8 @@ class TrainingWaits(Waits):
         stuck_s = self._stuck_for_s()
         is_limited = not is_rare or limit_s < RARE_S
         if is_limited and stuck_s >= limit_s and not self._is_working(stuck_s - limit_s):
-            raise CallsKeepFailing(self._why_the_job_ends(tries, limit_s), self._losses.proven)
+            why = self._why_the_job_ends(tries, limit_s)
+            raise CallsKeepFailing(why, tries.plugins, self._losses.proven)
         is_fault = stuck_s >= FAULT_S and not self._is_working(stuck_s - FAULT_S)
         if is_fault and tries.code not in self._faults:
             self._faults[tries.code] = clock.now() - stuck_s
@@ -405,7 +409,8 @@ class EvaluationWaits(Waits):
             return tries.stays_rare(await self._is_rare(tries))
         # Even calls that are not tried again take time to fail.
         if self._stuck_for_s() >= SHORT_WAIT_S or (tries.count == 1 and tries.failure.timed_out):
-            raise CallsKeepFailing(f"{tries.code}: {tries.failure.error}", may_pass=True)
+            why = f"{tries.code}: {tries.failure.error}"
+            raise CallsKeepFailing(why, tries.plugins, may_pass=True)
         return True
 
     async def _is_rare(self, tries: Tries) -> bool:

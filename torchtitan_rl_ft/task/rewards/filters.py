@@ -37,7 +37,7 @@ class Filter:
         self, prompt: Prompt, rewards: Sequence[float], scores: Scores, retries: Retries
     ) -> str | None:
         """`scores` has those of each reward function. Raises FilterFailed, CallsKeepFailing."""
-        tries = Tries(retries, f"rl.filter = {self._spec!r}", self.control)
+        tries = Tries(retries, f"rl.filter = {self._spec!r}", self.control, [self._spec])
         with contextlib.closing(tries):
             while isinstance(result := await self._call(prompt, rewards, scores), Failure):
                 # A filter gives no reward, so no error reward can stand in for its result.

@@ -70,7 +70,7 @@ class RewardSet:
         if isinstance(result, Failed):
             if retries is None:
                 return {i: {result.spec: Score(error=result.failure.error)} for i in responses}
-            tries = Tries(retries, self.workers.name_of([result.spec]), self.control)
+            tries = Tries(retries, self.workers.name_of([result.spec]), self.control, [result.spec])
             suspects = list(responses)
             with contextlib.closing(tries):
                 while isinstance(result, Failed):

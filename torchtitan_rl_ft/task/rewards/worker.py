@@ -30,6 +30,7 @@ from torchtitan_rl_ft.task.plugins import loading
 from torchtitan_rl_ft.task.plugins.awaiting import awaited, event_loop
 from torchtitan_rl_ft.task.plugins.failures import always_waits, failure
 from torchtitan_rl_ft.task.plugins.forks import missing
+from torchtitan_rl_ft.task.plugins.load_errors import naming, plugins_of
 from torchtitan_rl_ft.task.plugins.parameters import asked_for
 from torchtitan_rl_ft.task.plugins.protocols import PluginContext, Prompt, Response
 from torchtitan_rl_ft.task.plugins.stacks import log_stack_on_signals, logging_stack_on_exit
@@ -187,7 +188,10 @@ class Functions:
         self._images = RewardImages(Path(images) if images else None, Path(plugin["model_path"]))
         reward = functools.partial(RewardWorker, args=args, images=self._images)
         load = FilterWorker if key == "rl.filter" else reward
-        self._workers = {spec: load(spec, **plugin) for spec in specs}
+        self._workers: dict[str, RewardWorker | FilterWorker] = {}
+        for spec in specs:
+            with naming(spec):
+                self._workers[spec] = load(spec, **plugin)
         self.rewards = {s: w for s, w in self._workers.items() if isinstance(w, RewardWorker)}
         self.greeting = {spec: worker.greeting for spec, worker in self._workers.items()}
         self._lists: dict[bool, Any] = {}
@@ -259,7 +263,8 @@ def close_all(rewards: Iterable[RewardWorker]) -> dict[str, Any]:
 
 def refusal(error: ConfigError) -> dict[str, Any]:
     """Return what takes the place of the greeting if a function cannot be loaded."""
-    return {"error": str(error), "transient": is_transient(error), "blameless": always_waits(error)}
+    outlook = {"transient": is_transient(error), "blameless": always_waits(error)}
+    return {"error": str(error), "plugins": plugins_of(error)} | outlook
 
 
 def serve(cleanup_s: float = 0.0, **setup: Any) -> None:

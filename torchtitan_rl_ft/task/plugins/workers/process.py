@@ -51,6 +51,8 @@ class WorkerRefused(WorkerDied):
     def __init__(self, answer: Mapping[str, Any]) -> None:
         super().__init__(transient_if(answer.get("transient"), answer["error"]))
         self.failure = Failure.of(answer)
+        self.plugins: list[str] = answer.get("plugins", [])
+        """The specs of the code that cannot be loaded, if that is the cause."""
 
 
 class Cleanup:

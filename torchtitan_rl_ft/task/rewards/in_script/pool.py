@@ -126,6 +126,7 @@ class ScriptPool:
                 f"and has not returned {self._overtime_s:g} s later. Give the call a time limit of "
                 "its own, or set rl.isolate_rewards = true, so that the job can kill late calls. "
                 "Then run the script again",
+                self._setup["specs"],
                 may_pass=True,
             ) from None
         self._busy_s = 0.0
