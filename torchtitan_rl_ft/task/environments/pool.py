@@ -407,7 +407,7 @@ class EnvironmentPool:
         # These instances wait in `reset` because the environment is busy. The oldest comes first.
         self._waiting: dict[Instance, asyncio.Event] = {}
         self._progress_s = 0.0
-        self.tools = ToolRecord(warn, resolved.sections.rl.check_reward)
+        self.tools = ToolRecord(warn, resolved.sections.rl.check_reward, step)
         self._once = Once()
         self._closed = False
         self._holders: set[Instance] = set()
