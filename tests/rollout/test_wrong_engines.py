@@ -183,6 +183,27 @@ async def test_a_gap_that_no_engine_explains_stops_the_job_untrained(tmp_path, c
         assert host.journal.audit().ok
 
 
+@pytest.mark.parametrize("lasts", [False, True])
+async def test_age_does_not_excuse_a_gross_gap(tmp_path, lasts):
+    engines = Engines(serving := ScriptedServing())
+    engines.sources = ["engine-0@a"]
+
+    def strike(step):
+        engines.wrong = engines.sources
+
+    async with Running(host := Host(tmp_path, serving, mode="async", steps=8)) as loop:
+        host.publish()
+        batches = await train(host, until=lambda: named(host), after_step=strike)
+        assert "lower rl.max_policy_age" in host.kinds("fault")[0]["cause"]
+        engines.wrong = engines.sources * lasts
+        batches += await train(host, until=loop.done)
+        if lasts:
+            with pytest.raises(ConfigError, match="also with new samples"):
+                await loop
+    assert (len(batches) == 8) != lasts
+    assert max(RIGHT - batch.arrays["logprobs"].mean() for batch in batches) <= 1
+
+
 async def test_a_lone_engines_passing_fault_costs_only_the_samples(tmp_path):
     _, expected = await run(tmp_path / "healthy")
     engines = Engines(serving := ScriptedServing())

@@ -50,6 +50,9 @@ class Origins(Struct, frozen=True):
     """Whether trainers refuse the batch if the mean gap of its fresh tokens exceeds the limit,
     whichever side is wrong."""
 
+    may_refuse: bool = False
+    """Otherwise, whether they refuse it if the mean gap of all its tokens is gross."""
+
 
 class Specimen(Struct, frozen=True):
     """Tokens for a trainer to score. `logprobs` are the source's, for the last of them."""

@@ -72,14 +72,12 @@ class EngineGuard(Reviewer):
 
     def origins(self, batch_id: int) -> Origins:
         spans = [span for group in self._groups_of(batch_id) for span in group.spans]
-        versions = {span.version for span in spans}
-        fresh = sorted(filter(self._is_fresh, versions))
+        fresh = sorted(filter(self._is_fresh, {span.version for span in spans}))
         # The weights move within a window, and a refusal would change a streamed one's result.
         if in_windows(self._context.config.fault_tolerance) or not self._is_next(batch_id):
             return Origins(spans, fresh)
-        on_policy = self._context.config.rl.mode == "sync" or len(fresh) == len(versions)
         excused_gap = self._excused_gap() if self._is_open(batch_id) else None
-        return Origins(spans, fresh, excused_gap, must_agree=on_policy)
+        return Origins(spans, fresh, excused_gap, self._is_on_policy(batch_id), may_refuse=True)
 
     def objected(self, batch_id: int, specimens: list[Specimen], excess: str) -> None:
         if self._review is None and self._verdict is None and self._is_next(batch_id):
@@ -146,8 +144,14 @@ class EngineGuard(Reviewer):
         gap = await self._judge(specimens, tip, whole=True) if specimens else 0.0
         if self._verdict is not None or self._journal.tip != tip or not self._scoring.holders(tip):
             return
-        if excess:
+        if excess and self._is_on_policy(batch_id):
             return self._repeat_or_stop(excess, tip)
+        if excess:  # only samples of the current weights can show whether age is the cause
+            cause = (
+                f"{excess}. If the samples' age causes that, lower rl.max_policy_age or the "
+                "learning rate, or raise recovery.logprob_tolerance"
+            )
+            return self._open_verdict(tip.step, [(UNKNOWN, ev.Verdict.UNDECIDED, cause)])
         self._cleared = batch_id
         self._context.metrics.cleared_refusals += 1
         self._futile.append((tip.step, gap))
@@ -268,6 +272,10 @@ class EngineGuard(Reviewer):
         head = self._journal.head()
         is_head = head is not None and head.batch_id == batch_id
         return is_head and not self._journal.is_replayed(batch_id)
+
+    def _is_on_policy(self, batch_id: int) -> bool:
+        versions = {span.version for group in self._groups_of(batch_id) for span in group.spans}
+        return self._context.config.rl.mode == "sync" or all(map(self._is_fresh, versions))
 
     def _is_open(self, batch_id: int) -> bool:
         """Whether this is the next batch, and its engines can be judged and have not been."""

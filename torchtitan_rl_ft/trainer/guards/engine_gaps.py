@@ -23,6 +23,7 @@ import torch
 
 from torchtitan_rl_ft.base.liveness.thresholds import (
     CONTRAST,
+    GROSS_GAP,
     LONE_STALE_GAP,
     STALE_GAP,
     STALE_ODDS,
@@ -86,7 +87,7 @@ class EngineGaps:
         self._sums = self._tokens = np.zeros(CELLS)
         self.suspects: list[Suspect] = []
         self.excess = ""
-        """Describes the mean gap of the batch's fresh tokens, if that forbids the step."""
+        """Describes the mean gap of the batch's tokens, if that forbids the step."""
 
     def begin(self, key: object, batch: SealedBatch, origins: Origins) -> None:
         """Start an attempt at `batch`, whose tokens come from `origins`.
@@ -159,7 +160,11 @@ class EngineGaps:
         """Return this rank's `WIDTH` columns of the guards' table."""
         excused = self._origins.excused_gap
         limit = NO_LIMIT if excused is None else max(excused, self._limit())
-        batch_limit = self._limit() if self._origins.must_agree else NO_LIMIT
+        batch_limit = NO_LIMIT
+        if self._origins.must_agree:
+            batch_limit = self._limit()
+        elif self._origins.may_refuse:
+            batch_limit = max(self._limit(), GROSS_GAP)
         sums = (np.bincount(self._cell_of, values, CELLS)[:CELLS] for values in self._own)
         return np.concatenate([np.minimum([limit, batch_limit], NO_LIMIT), *sums])
 
@@ -203,9 +208,12 @@ class EngineGaps:
         return found
 
     def _excess(self, limit: float) -> str:
-        """Describe the mean gap of all tokens from the current weights, if it exceeds `limit`."""
-        fresh = self._origins.fresh_versions
-        cells = [c for (_, version), own in self._filled().items() if version in fresh for c in own]
+        """Describe the mean gap of the batch, if it exceeds `limit`. Where the batch must agree,
+        only the tokens from the current weights count."""
+        origins, cells = self._origins, []
+        for (_, version), own in self._filled().items():
+            if version in origins.fresh_versions or not origins.must_agree:
+                cells += own
         if not (cells and self._exceeds(cells, limit, 0.0)):
             return ""
         return (

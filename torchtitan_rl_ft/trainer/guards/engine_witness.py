@@ -43,7 +43,7 @@ class EngineWitness:
 
     def begin(self, work: Work) -> None:
         origins = self._link.ask(lambda: self._client.origins(work.batch.batch_id))
-        if origins.excused_gap is not None or origins.must_agree:
+        if origins.excused_gap is not None or origins.must_agree or origins.may_refuse:
             self._learn_precision()
         self.gaps.begin((work.claim.version, work.claim.digest), work.batch, origins)
 

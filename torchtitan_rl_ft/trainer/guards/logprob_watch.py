@@ -1,7 +1,7 @@
 """Warns if the samples stay far from the trainer's policy, as those of much older weights can.
 
-Their age may explain any gap, so this refuses nothing. engine_gaps.py refuses samples of the
-current weights.
+This refuses nothing. engine_gaps.py refuses a batch with such a gap, except in semi-sync training
+and after a rewind.
 """
 
 from __future__ import annotations
