@@ -227,7 +227,7 @@ def test_a_worker_tells_which_plugin_it_cannot_load():
     resume(ALLOW)
     with opened(job := configured()) as inputs:
         fail_in(lambda: asyncio.run(open_rewards(job, inputs.context, print)))
-    assert experiment.history(job)[-1].failed == [f"{Path.cwd()}/rules.py"]
+    assert {*experiment.history(job)[-1].failed} == {__file__, f"{Path.cwd()}/rules.py"}
 
 
 def test_a_failure_that_a_restart_has_cured_excuses_nothing():

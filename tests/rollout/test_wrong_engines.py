@@ -6,6 +6,7 @@ import numpy as np
 import pytest
 from episode_hosts import EpisodeJob
 from rollout_parts import MEMBER, Host, Running, ScriptedServing
+from waiting import until
 from wrong_engines import RIGHT, Engines, train
 
 from torchtitan_rl_ft.config.errors import ConfigError
@@ -187,21 +188,19 @@ async def test_a_gap_that_no_engine_explains_stops_the_job_untrained(tmp_path, c
 async def test_age_does_not_excuse_a_gross_gap(tmp_path, lasts):
     engines = Engines(serving := ScriptedServing())
     engines.sources = ["engine-0@a"]
-
-    def strike(step):
-        engines.wrong = engines.sources
-
-    async with Running(host := Host(tmp_path, serving, mode="async", steps=8)) as loop:
+    host = Host(tmp_path, serving, mode="async", max_policy_age=2, steps=8)
+    async with Running(host) as loop:
         host.publish()
-        batches = await train(host, until=lambda: named(host), after_step=strike)
-        assert "lower rl.max_policy_age" in host.kinds("fault")[0]["cause"]
+        await until(lambda: len(host.journal.plan) > 1)
+        batches = await train(host, until=lambda: host.journal.tip.step)
         engines.wrong = engines.sources * lasts
+        assert not await train(host, until=lambda: named(host), logprob=RIGHT - 2)
+        assert "lower rl.max_policy_age" in host.kinds("fault")[0]["cause"]
         batches += await train(host, until=loop.done)
         if lasts:
             with pytest.raises(ConfigError, match="also with new samples"):
                 await loop
-    assert (len(batches) == 8) != lasts
-    assert max(RIGHT - batch.arrays["logprobs"].mean() for batch in batches) <= 1
+    assert len(batches) == (1 if lasts else 8)
 
 
 async def test_a_lone_engines_passing_fault_costs_only_the_samples(tmp_path):

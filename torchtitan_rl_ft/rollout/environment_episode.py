@@ -476,7 +476,9 @@ class EnvironmentEpisode(Episode):
         result = await attempt()
         if isinstance(result, Failure) and self._retries is not None:
             key = reward_key(self._environment.config, self._prompt.data_set)
-            tries = Tries(self._retries, f"{key} = {spec!r}", self._environment.pool.control, [spec])
+            tries = Tries(
+                self._retries, f"{key} = {spec!r}", self._environment.pool.control, [spec]
+            )
             with contextlib.closing(tries):
                 while isinstance(result, Failure):
                     if await tries.failed(result, [self.index]) is not Verdict.RETRY:

@@ -69,7 +69,9 @@ def _is_of(folder: RunFolder, held: Manifest) -> bool:
     return own is not None and own.run == held.run
 
 
-def require_no_rival(job: Resolved, identity: Identity, store: Store, held: Manifest | None) -> None:
+def require_no_rival(
+    job: Resolved, identity: Identity, store: Store, held: Manifest | None
+) -> None:
     """Refuse a job that would compete with a running one. Only the same experiment on another host
     may, because it replaces a lost machine. Raises ConfigError, MirrorError."""
     if (writer := Writer.of(store)) is None or writer.has_ended(held):

@@ -6,8 +6,8 @@ An environment's interpreter imports this module, so it must work on Python 3.10
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Generator
 import traceback
+from collections.abc import Generator
 
 from torchtitan_rl_ft.base.exit_codes import names_gpu_fault, transient_if
 from torchtitan_rl_ft.config.errors import ConfigError
