@@ -302,7 +302,7 @@ def messages(folder, keys):
         return {*report.problems, *report.warnings}
     try:
         with opened(job) as inputs:
-            inputs.require_used_arguments()
+            inputs.require_used_settings()
             return {*report.warnings, *inputs.warnings()}
     except ConfigError as e:
         return set(e.problems)

@@ -172,7 +172,7 @@ async def test_a_job_refuses_at_every_start_until_the_key_overrules_it(start, re
     assert await start(reward, "--rl.check_reward=false", data=data) == []
 
 
-@pytest.mark.parametrize("name", ["exits", "asks", "missing"])
+@pytest.mark.parametrize("name", ["exits", "asks"])
 async def test_a_call_that_fails_or_asks_a_judge_proves_nothing(start, name):
     assert await start(f"checked_rewards:{name}") == []
 
@@ -222,9 +222,11 @@ async def test_the_check_lets_the_functions_of_a_file_share_their_state(tmp_path
     await inputs.check_reward_in_worker(pytest.fail)
 
 
-async def test_checks_that_fail_say_so():
-    inputs, warnings = mock.Mock(), []
-    inputs.warnings.side_effect = KeyError("level")
-    await input_checks.check_once_per_job(inputs, None, warnings.append)
-    (warning,) = warnings
-    assert "did not finish" in warning and "level" in warning
+async def test_checks_that_do_not_finish_let_nothing_train(start, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr(input_checks.RewardProbe, "run", mock.Mock(side_effect=KeyError("level")))
+        with pytest.raises(RuntimeError, match="did not finish: .*level.*rl.check_reward = false"):
+            await start("exact_match")
+    with pytest.raises(ConfigError, match="has no 'absent'"):
+        await start("checked_rewards.py:absent")
+    assert not Path("note").exists()

@@ -8,7 +8,7 @@ import functools
 import logging
 import math
 import tempfile
-from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from itertools import chain
 from pathlib import Path
@@ -21,18 +21,27 @@ from torchtitan_rl_ft.config.derived.set_rewards import reward_key, set_rewards
 from torchtitan_rl_ft.config.derived.start_state import holds_run
 from torchtitan_rl_ft.config.errors import ConfigError, near_miss
 from torchtitan_rl_ft.config.origins import Source
+from torchtitan_rl_ft.config.planning.job_plan import JobPlan
+from torchtitan_rl_ft.config.planning.layout.choices import run_has
 from torchtitan_rl_ft.journal.exits import ExitNote
 from torchtitan_rl_ft.models.images.marks import Mark, marks_in
-from torchtitan_rl_ft.models.images.packs import SUFFIX, write_pack
+from torchtitan_rl_ft.models.images.packs import SUFFIX, ImageLost, write_pack
 from torchtitan_rl_ft.models.served_model import vocabulary_size
 from torchtitan_rl_ft.rollout.advantages import own_advantages
 from torchtitan_rl_ft.rollout.evaluation.sets import EvaluationSet, held_out_sets
 from torchtitan_rl_ft.rollout.image_limits import require_image_support, require_text
+from torchtitan_rl_ft.rollout.judging import load_patiently
 from torchtitan_rl_ft.rollout.probe_texts import open_tag, with_reference
 from torchtitan_rl_ft.rollout.prompt_lengths import Survey, fitting_prompts, survey, typical
 from torchtitan_rl_ft.rollout.reward_probe import LIMIT_S, RewardProbe
 from torchtitan_rl_ft.task.data.codec import Codec
-from torchtitan_rl_ft.task.data.rendering import LOOKS_RENDERED, Renderer
+from torchtitan_rl_ft.task.data.image_columns import OWN_SIZE_UNUSED
+from torchtitan_rl_ft.task.data.rendering import (
+    LOOKS_RENDERED,
+    OF_KEY_UNAPPLIED,
+    OF_ROW_UNAPPLIED,
+    Renderer,
+)
 from torchtitan_rl_ft.task.data.token_counts import TokenCounts
 from torchtitan_rl_ft.task.plugins import loading
 from torchtitan_rl_ft.task.plugins.protocols import (
@@ -190,13 +199,33 @@ class Inputs:
             require_image_support(self.resolved)
         require_text(self.drawn, self.codec)
 
-    def require_used_arguments(self) -> None:
-        if (found := list(self._unused_arguments())) and not self.continues:
+    def require_used_settings(self) -> None:
+        """Refuse prompts that are not what the user's keys and rows say."""
+        found = [] if self.run_has(ARGUMENTS) else [*self._unused_arguments()]
+        found += [] if self.run_has(APPLY) else self._rendered_twice()
+        if found := [*found, *self._ignored_in_rows()]:
             raise ConfigError(found)
 
-    def require_one_rendering(self) -> None:
-        if (found := self._rendered_twice()) and not self.continues:
-            raise ConfigError(found)
+    def _ignored_in_rows(self) -> Iterator[str]:
+        """Those of the data's warnings that refuse a run which does not have them yet. A recipe's
+        values are for its own data, which the user may have replaced."""
+        job, data = self.resolved, self.dataset
+        if data is None or self.stand_in or not JobPlan.of(job.sections).trains:
+            return
+
+        def is_new(name: str) -> bool:
+            in_sets = any(getattr(table, name, None) for table in job.sections.data.sets)
+            is_own = in_sets or job.is_own(f"data.{name}")
+            return is_own and not self.run_has(f"data.{name}", *["data.sets"] * in_sets)
+
+        if is_new("system_prompt"):
+            yield from data.unused_system_prompts(every_row=True)
+        if is_new("ignore_columns"):
+            yield from data.unknown_ignored_columns()
+        endings = [OF_KEY_UNAPPLIED] if is_new("chat_template_kwargs") else []
+        if not self.run_has():
+            endings += [OF_ROW_UNAPPLIED, *([] if job.is_set(PIXELS) else [OWN_SIZE_UNUSED])]
+        yield from (text for text in data.warnings if text.endswith(tuple(endings)))
 
     def _rendered_twice(self) -> list[str]:
         """The prompts that look like a rendered chat, unless the user asks for the template."""
@@ -205,13 +234,16 @@ class Inputs:
         return [text for text in self.dataset.warnings if text.endswith(LOOKS_RENDERED)]
 
     def require_embeddings(self) -> None:
-        if (found := list(self._tokens_without_embeddings())) and not self.continues:
+        if (found := list(self._tokens_without_embeddings())) and not self.run_has():
             raise ConfigError(found)
 
-    @property
-    def continues(self) -> bool:
-        """A run must resume, so it gets a warning where a new one is refused."""
-        return self.resolved.sections.data.lenient or holds_run(self.resolved)
+    def run_has(self, *keys: str) -> bool:
+        """Whether the run has trained on this data, with the job's values for `keys`. It must
+        resume, so it gets a warning where another job is refused."""
+        job = self.resolved
+        if not holds_run(job):
+            return job.sections.data.lenient
+        return run_has(job, keys) and not (self.dataset and self.dataset.begins_stage)
 
     def warnings(self) -> Iterator[str]:
         """All that need no call of the reward."""
@@ -220,7 +252,7 @@ class Inputs:
             for text in self.dataset.warnings:
                 if text not in unfounded and not text.endswith(LOOKS_RENDERED):
                     yield text
-        if self.continues:
+        if self.run_has():
             yield from self._rendered_twice()
             yield from self._unused_arguments()
             yield from self._tokens_without_embeddings()
@@ -256,10 +288,16 @@ class Inputs:
         if problems:
             raise WrongReward(problems)
 
-    async def check_reward_in_worker(self, warn: Warn) -> None:
-        """`check_reward`, with workers of its own. Its calls leave no state in later workers."""
+    async def check_reward_in_worker(self, warn: Warn, *, waits: bool = False) -> None:
+        """`check_reward`, with workers of its own. Its calls leave no state in later workers. A job
+        `waits` for a reward that cannot be loaded, as it does when it loads it for training."""
         if any(view._checks_reward for view in self.by_set.values()):
-            async with self.rewards(self.resolved, logger.info) as rewards:
+            async with contextlib.AsyncExitStack() as stack:
+
+                def load() -> Awaitable[WeightedRewards]:
+                    return stack.enter_async_context(self.rewards(self.resolved, logger.info))
+
+                rewards = await (load_patiently(load, self.resolved, warn) if waits else load())
                 await self.check_reward(rewards, warn)
         elif problems := await asyncio.to_thread(self._check_code_rows, warn):
             raise WrongReward(problems)
@@ -272,7 +310,7 @@ class Inputs:
         for name, view in self.by_set.items() if config.rl.check_reward else ():
             if CODE in set_rewards(config)[name].specs:
                 sample = try_sample(view.prompts(CANDIDATE_ROWS), limits_of(config.rl), LIMIT_S)
-                if sample.is_hopeless and not self.continues:
+                if sample.is_hopeless and not self.run_has():
                     problems.append(of_set(name, f"{sample.describe()}. {OVERRULE}"))
                 elif sample.problems:
                     warn(of_set(name, sample.describe()))
@@ -459,23 +497,22 @@ async def check_once_per_job(inputs: Inputs, note: ExitNote | None, warn: Warn) 
     """Make the rollout role's checks, before it starts the workers of the job's rewards.
 
     `note` keeps a restarted role from repeating checks that have passed. It is None for a role that
-    was started by hand. Raises WrongReward.
+    was started by hand. Raises ConfigError. Any other error restarts the role, which checks again.
     """
     if note is not None and note.read():
         return
+    if note is None or inputs.dataset is None:  # else `torchtitan run` has printed them
+        for warning in inputs.warnings():
+            warn(warning)
+    inputs.check_advantages(warn)
     try:
-        if note is None or inputs.dataset is None:  # else `torchtitan run` has printed them
-            for warning in inputs.warnings():
-                warn(warning)
-        inputs.check_advantages(warn)
-        await inputs.check_reward_in_worker(warn)
-    except WrongReward:
+        await inputs.check_reward_in_worker(warn, waits=True)
+    except (ConfigError, ImageLost, OSError):
         raise
-    except ConfigError as e:  # the job meets the same error when it loads that code
-        logger.info("the input checks did not finish: %s", e)
-        return
-    except Exception as e:  # the user's code; the job reports what fails when it needs it
-        logger.info("the input checks did not finish", exc_info=True)
-        warn(f"the checks of the prompts and reward did not finish: {loading.describe_error(e)}")
+    except Exception as e:
+        raise RuntimeError(
+            f"the check of the reward did not finish: {loading.describe_error(e)}. To train "
+            "without it, set rl.check_reward = false"
+        ) from e
     if note is not None:
         patiently(note.path, lambda: note.write(0, "the rollout role has checked its inputs"))

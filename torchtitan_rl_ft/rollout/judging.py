@@ -124,7 +124,7 @@ async def open_environment(
         codec: Converts between text and tokens.
         warn: Shows a warning to the user.
         step: Returns the last committed step.
-        waits: False in a command that is no job, such as `preview`; see `_patiently`.
+        waits: False in a command that is no job, such as `preview`; see `load_patiently`.
         epochs_per_step: The share of the data that one step uses, or 0 if that is unknown.
 
     Yields:
@@ -139,7 +139,7 @@ async def open_environment(
         return
     chat = ChatFormat(config, codec, context.model_path, warn)
     opening = functools.partial(EnvironmentPool.open, resolved, warn, step)
-    pool = await (_patiently(opening, resolved, warn) if waits else opening())
+    pool = await (load_patiently(opening, resolved, warn) if waits else opening())
     if waits:
         _keep_control(pool.control, config.environment.key, resolved)
         pool.tools.keep_in(resolved.run_folder.plugins / "tools.json", code_fingerprint(config))
@@ -155,7 +155,7 @@ async def open_environment(
         yield environment
 
 
-async def _patiently(
+async def load_patiently(
     load: Callable[[], Awaitable[T]], resolved: Resolved, warn: Callable[[str], None]
 ) -> T:
     """Load the user's code in workers. If that fails in a run that has begun, wait and try again.
@@ -231,7 +231,7 @@ async def open_scorer(
         group_filter = await _open_filter(resolved, context, stack)
         if group_filter is not None:
             _keep_control(group_filter.control, "rl.filter", resolved)
-        rewards = await _patiently(opening, resolved, warn)
+        rewards = await load_patiently(opening, resolved, warn)
         stack.push_async_callback(rewards.close)
         for each in rewards.sets:
             _keep_control(each.control, each.name, resolved)

@@ -258,8 +258,7 @@ async def _episodes(
 
 
 def _facts(inputs: Inputs, warn: Warn) -> dict[str, Any]:
-    inputs.require_used_arguments()
-    inputs.require_one_rendering()
+    inputs.require_used_settings()
     inputs.require_embeddings()
     inputs.require_whole_prompts()
     _require_same_tower(inputs, warn)
@@ -335,7 +334,7 @@ def _require_same_tower(inputs: Inputs, warn: Warn) -> None:
         from torchtitan_rl_ft.weights.carried import carry_the_same  # imports torch
 
         same = carry_the_same(job.get(key), source_folder(job))
-    if same is False and not inputs.continues:
+    if same is False and not inputs.run_has(key):
         raise ConfigError(f"{unloaded}, but its tower differs from the base model's; {remedy}")
     if not same:
         warn(f"{unloaded}; if its tower differs from the base model's, {remedy}")

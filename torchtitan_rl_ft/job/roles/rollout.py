@@ -334,8 +334,7 @@ async def _load_plugins(
     source = plugins.open_source(resolved.sections, context, border=border_of_role(resolved))
     inputs = Inputs(resolved, context, codec, source)
     inputs.check_images()
-    inputs.require_used_arguments()
-    inputs.require_one_rendering()
+    inputs.require_used_settings()
     stage = inputs.dataset.stage if inputs.dataset else FIRST_STAGE
     if inputs.dataset and journaling(resolved.sections.rollout):
         inputs.dataset.record_stage()

@@ -47,6 +47,7 @@ _CLIP = re.compile(
 )
 _IMAGE_PLACE = re.compile(rb"""<image>|<\|image_pad\|>|type\\?["']: ?\\?["']image""")
 _CLIP_PLACE = re.compile(rb"<(video|audio)>")
+OWN_SIZE_UNUSED = "is not used; set data.max_image_pixels"
 MEDIA_LEFT_OUT = "rewards get None for the ignored column"
 _NO_CLIPS = "video and audio are not supported"
 _FIELDS = ("bytes", "image", "image_url", "base64", "path", "url")
@@ -280,7 +281,7 @@ class ImageColumns:
 
     def _mark(self, item: Any, file: DataFile) -> str:
         for key in filter(item.get, _SIZES) if isinstance(item, dict) else ():
-            self.warnings.add(f"an image's own '{key}' is not used; set data.max_image_pixels")
+            self.warnings.add(f"an image's own '{key}' {OWN_SIZE_UNUSED}")
         if not isinstance(source := _source(item), str | bytes):
             raise BadRow(f"{excerpt(source)} is neither an image nor a path")
         return self._files.add(source, self._folder(file))

@@ -13,7 +13,7 @@ from bisect import bisect
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import asdict
-from itertools import accumulate
+from itertools import accumulate, chain
 from pathlib import Path
 from typing import Any
 
@@ -79,6 +79,7 @@ class DatasetSource:
         warnings: What the user should know about the data.
         asking_rows: The number of rows that are left out of training because they ask a question
             of the evaluation. It does not count held-out prompts.
+        begins_stage: Whether the data is not that on which the run has trained so far.
         template_warnings: Those of `warnings` that depend on the model's chat template.
         description: One line that says which columns are the prompt and the answer.
         image_count: The number of images in the training and evaluation data.
@@ -129,13 +130,14 @@ class DatasetSource:
                         self._renderer.of_set(each.table.name).show_images(with_images)
         except ValueError as e:
             raise ConfigError(like(e, line) for line in str(e).split("\n")) from e
+        self._opened = opened
         self._datasets = [dataset for each in opened for dataset in each.datasets]
         packs = {each.pack.checksum: each.pack for each in self._datasets if each.pack}.values()
         self.image_count = sum(p.count for p in packs)
         self.image_bytes = sum(p.size for p in packs)
         self.template_warnings: list[str] = []
         warnings = [text for each in opened for text in self._check_set(each, opened)]
-        warnings += self._key_warnings(opened)
+        warnings += self._key_warnings()
         try:
             self._choose_stage(opened, state)
         except DataError as e:
@@ -159,6 +161,7 @@ class DatasetSource:
         Raises DataError, OSError.
         """
         border, self._begins_after = self._border, None
+        self.begins_stage = False
         state = border.state if border else state
         seeds = {each.get("seed") for each in positions_of(state).values()}
         if not (border and seeds == {self._context.seed}):
@@ -168,7 +171,7 @@ class DatasetSource:
             if self.continues(state):
                 return
         self._enter(Stage.after(border), opened, None)
-        self._begins_after = state
+        self._begins_after, self.begins_stage = state, True
 
     def _enter(self, stage: Stage, opened: list[OpenedSet], state: Any) -> None:
         self.stage = stage
@@ -387,32 +390,46 @@ class DatasetSource:
             found += of_template
         return found
 
-    def _key_warnings(self, opened: list[OpenedSet]) -> Iterator[str]:
-        """Yield warnings about keys that have no effect, or an unintended one. A key of `[data]`
-        need only have an effect in one of the sets that take it from there."""
+    def _key_warnings(self) -> Iterator[str]:
+        """Yield warnings about keys that have no effect, or an unintended one."""
+        yield from self.unknown_ignored_columns()
+        yield from self.unused_system_prompts(every_row=False)
+        for owner, sets in self._users_of("image_folder"):
+            if not any(data.pack for each in sets for data in each.datasets):
+                yield of_set(owner, "data.image_folder has no effect: the job reads no images")
 
-        def users_of(key: str) -> Iterable[tuple[str, list[OpenedSet]]]:
-            by_owner: dict[str, list[OpenedSet]] = defaultdict(list)
-            for each in (each for each in opened if getattr(each.config, key)):
-                by_owner[each.table.name if getattr(each.table, key) else ""].append(each)
-            return by_owner.items()
-
-        for owner, sets in users_of("ignore_columns"):
+    def unknown_ignored_columns(self) -> Iterator[str]:
+        """Describe each name in `data.ignore_columns` that no column has."""
+        for owner, sets in self._users_of("ignore_columns"):
             columns = Columns("", [e.columns for s in sets for d in s.datasets for e in d.sample])
             for name in sets[0].config.ignore_columns:
                 if not columns.find(name):
                     yield of_set(
                         owner, f"data.ignore_columns: there is no column '{name}'; {columns}"
                     )
-        for owner, sets in users_of("system_prompt"):
+
+    def unused_system_prompts(self, *, every_row: bool) -> Iterator[str]:
+        """Describe each `data.system_prompt` that no row gets. Without `every_row`, only a sample
+        is read."""
+        for owner, sets in self._users_of("system_prompt"):
             messages = self._renderer.of_set(owner).messages
-            firsts = (messages(e)[0]["content"] for s in sets for d in s.datasets for e in d.sample)
-            if sets[0].config.system_prompt not in firsts:
+            datasets = [data for each in sets for data in each.datasets]
+            rows = chain(
+                (example for data in datasets for example in data.sample),
+                (data[i] for data in datasets if every_row for i in range(len(data))),
+            )
+            if sets[0].config.system_prompt not in (messages(row)[0]["content"] for row in rows):
                 yield of_set(
                     owner,
                     "data.system_prompt is not used: the inspected rows have their own system "
-                    "message",
+                    "message. Remove the key or those messages; data.ignore_columns leaves out a "
+                    "system column",
                 )
-        for owner, sets in users_of("image_folder"):
-            if not any(data.pack for each in sets for data in each.datasets):
-                yield of_set(owner, "data.image_folder has no effect: the job reads no images")
+
+    def _users_of(self, key: str) -> Iterable[tuple[str, list[OpenedSet]]]:
+        """The sets that have a value for `key`, by the name of the set that states it. A key of
+        `[data]` need only have an effect in one of the sets that take it from there."""
+        by_owner: dict[str, list[OpenedSet]] = defaultdict(list)
+        for each in (each for each in self._opened if getattr(each.config, key)):
+            by_owner[each.table.name if getattr(each.table, key) else ""].append(each)
+        return by_owner.items()

@@ -43,6 +43,10 @@ LOOKS_RENDERED = (
     "data.apply_chat_template = false, or set it to true to apply the template all the same"
 )
 
+OF_ROW_UNAPPLIED = "store the prompt as messages, or list the column in data.ignore_columns"
+OF_KEY_UNAPPLIED = f"store the prompt as messages, or remove that from data.{KWARGS}"
+"""These end the warnings about a template argument that an already rendered prompt lacks."""
+
 
 class ModelCannotSee(ValueError):
     """The data has images, and the model takes only text."""
@@ -248,14 +252,27 @@ class Renderer:
     def _not_applied(self, example: Example, text: str) -> Iterator[str]:
         """Yield a warning for each setting, such as a system prompt, that cannot apply to this row
         because its prompt is already the rendered chat `text`."""
-        unused = list(map(repr, self._arguments(example)))
+        arguments = self._arguments(example)
+        remedies = {
+            repr(name): OF_ROW_UNAPPLIED if name in example.arguments else OF_KEY_UNAPPLIED
+            for name in arguments
+            if not self._has_effect_of(name, arguments, text)
+        }
         if system := self._lost_system(example, text):
-            unused.append(system)
-        for what in unused:
-            yield (
-                f"the prompt is already a rendered chat, so {what} does not apply; to apply it, "
-                "store the prompt as messages"
-            )
+            remedies[system] = "to apply it, store the prompt as messages"
+        for what, remedy in remedies.items():
+            yield f"the prompt is already a rendered chat, so {what} does not apply; {remedy}"
+
+    def _has_effect_of(self, name: str, arguments: dict[str, Any], text: str) -> bool:
+        """Return whether the rendered chat `text` has what the template writes around a question
+        because of the argument `name`."""
+        question = [{"role": "user", "content": "\0"}]
+        others = {key: value for key, value in arguments.items() if key != name}
+        frame, plain_frame = (self.chat.try_render(question, a) or "" for a in (arguments, others))
+        before, found, after = frame.partition("\0")
+        has_start = plain_frame.startswith(before + found) or before in text
+        is_read = bool(found) and name in self.chat.variables(arguments)
+        return is_read and has_start and text.endswith(after)
 
     def _problems(self, example: Example) -> Iterator[str]:
         """Yield a warning for each part of one row that the chat template ignores or refuses."""
