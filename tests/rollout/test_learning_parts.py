@@ -57,6 +57,10 @@ async def train(folder, steps, of_b, **keys):
         return host.ledger.outcome.kind
 
 
+def mastered(response):
+    return float(response.text.isdigit())
+
+
 def varies(response):
     return float(response.text == "00")
 
@@ -72,6 +76,8 @@ async def test_a_set_that_is_never_scored_stops_the_job_early(tmp_path, dynamic)
     [
         (None, {}, "`return`"),
         (0.5, {}, "got the same reward"),
+        (1.0, {}, "got the same reward"),  # even a wrong answer would get it
+        (1.0, {"dynamic_sampling": True}, "prompts were dropped"),
         (0.5, {"dynamic_sampling": True}, "prompts were dropped"),
     ],
 )
@@ -84,6 +90,8 @@ async def test_a_set_without_a_gradient_fails_the_run(tmp_path, score, keys, cau
     ("of_b", "keys"),
     [
         (varies, {}),
+        (mastered, {}),
+        (mastered, {"dynamic_sampling": True}),
         (lambda _: None, {"check_reward": False}),
         (lambda _: None, {"weight": 0}),
         (lambda _: 0.5, {"weight": 0.2}),  # too few prompts to tell
@@ -99,7 +107,7 @@ def verdict(folder, config, rows, steps):
     lines = (json.dumps({"step": n} | called | row) + "\n" for n, row in enumerate(rows, 1))
     (path := folder / "metrics.jsonl").write_text("".join(lines))
     try:
-        require_parts(config, path, steps)
+        asyncio.run(require_parts(config, path, steps, pytest.fail))
     except NothingToLearn as e:
         return str(e)
     return ""

@@ -14,7 +14,7 @@ from collections import Counter, deque
 from collections.abc import Iterable
 from dataclasses import replace
 from itertools import accumulate
-from typing import Any
+from typing import TYPE_CHECKING, Any, cast
 
 import msgspec
 import numpy as np
@@ -50,6 +50,10 @@ from torchtitan_rl_ft.rollout.transcript_log import TranscriptLog
 from torchtitan_rl_ft.rollout.wrong_engines.origins import origin_of
 from torchtitan_rl_ft.task.plugins.loading import describe_error
 from torchtitan_rl_ft.task.plugins.protocols import DataSource, Prompt, describe_prompt
+from torchtitan_rl_ft.task.rewards.weighted import rescored_specs
+
+if TYPE_CHECKING:
+    from torchtitan_rl_ft.task.data.prompt_source import DatasetSource
 
 logger = logging.getLogger(__name__)
 
@@ -240,6 +244,13 @@ class GroupPool:
         """
         environment = self._rollout.environment
         return environment is None or environment.pool.recovery != "abandon"
+
+    async def rejects_nonsense(self, data_set: str) -> bool:
+        """Whether the reward of a set of the mixture finds a made-up response wrong."""
+        data = cast("DatasetSource", self._source)
+        return await self._rollout.rejects_nonsense(
+            next(data.rendered(data.sets[data_set].indices))
+        )
 
     async def halt(self) -> None:
         """Cancel all running groups, close their episodes, and forget the groups that are scored
@@ -451,8 +462,11 @@ class GroupPool:
         except GroupDropped as e:
             self._require_droppable(prompt, str(e))
             if self._config.data.sets:
-                rewards = e.group.rewards if isinstance(e, GroupFiltered) else ()
-                self._context.metrics.of_sets.update(dropped_metrics(prompt.data_set, rewards))
+                was = (
+                    (e.group.rewards, e.group.of_set) if isinstance(e, GroupFiltered) else ((), {})
+                )
+                counted = dropped_metrics(prompt.data_set, *was, self._config.rl.judges)
+                self._context.metrics.of_sets.update(counted)
             if isinstance(e, GroupFiltered):
                 self.responses.add_dropped(group_id, prompt, e.group, str(e))
             sums = sums_of(x.transcript for x in partial.episodes if x.transcript)
@@ -513,12 +527,15 @@ class GroupPool:
         return {ORIGIN: msgspec.to_builtins(origin)} if origin else {}
 
     def _for_rescoring(self, group_id: int, scored: ScoredGroup) -> dict[str, Any]:
-        """Return the episodes as rewards have seen them, for a few groups that may reach the run's
-        last batch. job/rescoring.py scores them again, and cannot derive them from their tokens.
+        """Return the episodes as rewards have seen them, for one group of a step and for a few that
+        may reach the run's last batch. job/rescoring.py scores them again, and cannot derive them
+        from their tokens.
         """
         rl, environment = self._config.rl, self._rollout.environment
         is_late = len(self._journal.plan) + 1 + rl.max_policy_age >= self._batches.rules.total_steps
-        if not (environment and is_late) or group_id % max(1, rl.groups_per_step // 4):
+        if not environment or group_id % max(1, rl.groups_per_step // (4 if is_late else 1)):
+            return {}
+        if not rescored_specs(self._config, environment.rewards):
             return {}
         responses = [vars(r) | {"token_ids": list(r.token_ids)} for r in scored.responses]
         return {"responses": responses, "hosted_rewards": environment.rewards}

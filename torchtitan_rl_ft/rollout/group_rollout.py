@@ -33,7 +33,7 @@ from torchtitan_rl_ft.rollout.context import RolloutContext
 from torchtitan_rl_ft.rollout.environment_episode import EnvironmentEpisode
 from torchtitan_rl_ft.rollout.episode import Episode, GroupDropped
 from torchtitan_rl_ft.rollout.error_reward import ranked_last
-from torchtitan_rl_ft.rollout.evaluation.accuracy import what_is_equal
+from torchtitan_rl_ft.rollout.evaluation.accuracy import accuracies, what_is_equal
 from torchtitan_rl_ft.rollout.judging import Scorer
 from torchtitan_rl_ft.rollout.partials import PartialGroup
 from torchtitan_rl_ft.rollout.replies import Evaluated, Replies
@@ -141,6 +141,18 @@ class GroupRollout:
 
     def encode(self, prompt: Prompt) -> list[int]:
         return self._context.codec.encode_prompt(prompt.text)
+
+    async def rejects_nonsense(self, prompt: Prompt) -> bool:
+        """Whether the rewards give an accuracy below 1 to a response that answers nothing."""
+        response = self._context.codec.as_sampled("?", self.encode(prompt))
+        self._scoring += 1
+        try:
+            judged = await self._scorer.rewards.judge(prompt, [response] * 2)
+        finally:
+            self._scoring -= 1
+        log = reward_log({name: scores[:1] for name, scores in judged.scores.items()})
+        (mark,) = accuracies([log], self._context.config.rl.judges) or [None]
+        return mark is not None and mark < 1
 
     async def run(
         self,
@@ -281,6 +293,8 @@ class GroupRollout:
             group.sample_logs = _sample_logs(scored.scores, episodes)
             return group
 
+        if self._context.config.data.sets:
+            group.of_set = set_record(prompt.data_set, _judged_logs(scored.scores, episodes))
         if self._scorer.filter is not None:
             own = all_scores(self._reward_names, group.scores, len(episodes))
             reason = await self._scorer.filter.reason_to_drop(prompt, group.rewards, own, retries)
@@ -301,8 +315,6 @@ class GroupRollout:
             group.rewards = ranked_last(group.rewards, episodes)
         group.reward_log[PENALIZED] = [float(e.blamed) for e in episodes]
         self._log_variation(prompt, group, episodes)
-        if self._context.config.data.sets:
-            group.of_set = set_record(prompt.data_set, _judged_logs(scored.scores, episodes))
         return group
 
     def _log_variation(

@@ -6,9 +6,10 @@ All checks read what the run has stored, so a restart or a resume does not chang
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 from collections import defaultdict
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 from itertools import compress
 from pathlib import Path
@@ -97,10 +98,26 @@ def require_gradient(rl: RLSection, metrics: Path, steps: int) -> None:
     )
 
 
-def require_parts(config: Sections, metrics: Path, steps: int) -> None:
-    """Raise NothingToLearn if `metrics` shows that a part has taught nothing in `steps`."""
+async def require_parts(
+    config: Sections, metrics: Path, steps: int, rejects_nonsense: Callable[[str], Awaitable[bool]]
+) -> None:
+    """Raise NothingToLearn if `metrics` shows that a part has taught nothing in `steps`.
+
+    A set whose answers were all right had nothing to teach, provided that its reward can find one
+    wrong. `rejects_nonsense` tests that, given the set's name.
+    """
     if not config.rl.check_reward:
         return
+    problems = []
+    for part in await asyncio.to_thread(_idle_parts, config, metrics, steps):
+        if not (isinstance(part, _Set) and part.is_right and await rejects_nonsense(part.name)):
+            problems.append(part.problem())
+    if problems:
+        more = f" ({len(problems) - 1} more like it)" if problems[1:] else ""
+        raise NothingToLearn(f"up to step {steps}, {problems[0]}{more}. {_COMPLETE}")
+
+
+def _idle_parts(config: Sections, metrics: Path, steps: int) -> list[_Set | _Function]:
     parts: list[_Set | _Function] = [_Set(config, name) for name in _trained_sets(config)]
     parts += _functions(config)
     unknown = set(range(1, steps + 1))
@@ -109,10 +126,8 @@ def require_parts(config: Sections, metrics: Path, steps: int) -> None:
         is_new = row.get("step") in unknown
         unknown.discard(row.get("step"))
         if not (parts := [part for part in parts if not part.has_taught(row, is_new)]):
-            return
-    if not unknown and (problems := list(filter(None, (part.problem() for part in parts)))):
-        more = f" ({len(problems) - 1} more like it)" if problems[1:] else ""
-        raise NothingToLearn(f"up to step {steps}, {problems[0]}{more}. {_COMPLETE}")
+            return []
+    return [] if unknown else [part for part in parts if part.problem()]
 
 
 @dataclass
@@ -125,11 +140,15 @@ class _Set:
     dropped: int = 0
     is_scored: bool = False
     is_cut: bool = True
+    is_right: bool = True
+    """Whether all of its answers were right, in the dropped groups too."""
 
     def has_taught(self, row: Row, is_new: bool) -> bool:
         rl, own = self.config.rl, f"sets/{self.name}/"
         self.trained += is_new * row.get(f"{own}prompts", 0)
         self.dropped += is_new * row.get(f"{own}dropped", 0)
+        self.is_right &= row.get(f"{own}dropped", 0) == row.get(f"{own}dropped_right", 0)
+        self.is_right &= f"{own}prompts" not in row or row.get(f"{own}accuracy") == 1
         if row.get(f"{own}reward/mean") is None:
             return False
         self.is_scored = True

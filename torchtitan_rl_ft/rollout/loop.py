@@ -209,7 +209,9 @@ class RolloutLoop:
             self._ledger.flush_metrics()
             rl, step = context.config.rl, policy.version.step
             await asyncio.to_thread(require_gradient, rl, context.run.metrics, step)
-            await asyncio.to_thread(require_parts, context.config, context.run.metrics, step)
+            await require_parts(
+                context.config, context.run.metrics, step, self._groups.rejects_nonsense
+            )
         exported = await race(self._export_final(policy), self._until_overtaken(policy))
         if exported and policy == context.policy.serving(context.journal.tip):
             done = "steps are committed" if context.trains else "rollouts are dumped"

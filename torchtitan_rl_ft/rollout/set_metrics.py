@@ -26,10 +26,18 @@ def set_record(name: str, logs: Sequence[RewardLog | None]) -> dict[str, Any]:
     return {"data_set": name, "answer_logs": short}
 
 
-def dropped_metrics(name: str, rewards: Sequence[float]) -> list[str]:
-    """Return the metrics that count a dropped group of the set `name`, which had these rewards."""
-    is_unscored = rewards and not any(map(math.isfinite, rewards))
-    return [f"sets/{name}/dropped", *([f"sets/{name}/dropped_unscored"] if is_unscored else [])]
+def dropped_metrics(
+    name: str, rewards: Sequence[float], record: dict[str, Any], judges: Collection[str]
+) -> list[str]:
+    """Return the metrics that count a dropped group of the set `name`. It had these rewards and
+    this `set_record`, which are empty if it was not scored."""
+    kinds = ["dropped"]
+    if rewards and not any(map(math.isfinite, rewards)):
+        kinds.append("dropped_unscored")
+    elif record and None not in (logs := record["answer_logs"]):
+        marks = [mark for mark in accuracies(logs, judges) or () if mark is not None]
+        kinds += ["dropped_right"] if marks and min(marks) >= 1 else []
+    return [f"sets/{name}/{kind}" for kind in kinds]
 
 
 def set_metrics(groups: Sequence[AcceptedGroup], judges: Collection[str]) -> dict[str, float]:

@@ -32,7 +32,7 @@ from torchtitan_rl_ft.config.derived.set_rewards import (
     term_names,
 )
 from torchtitan_rl_ft.config.errors import ConfigError
-from torchtitan_rl_ft.config.sections import RLSection
+from torchtitan_rl_ft.config.sections import RLSection, Sections
 from torchtitan_rl_ft.task.plugins import loading
 from torchtitan_rl_ft.task.plugins.protocols import PluginContext, Prompt, Response, describe_prompt
 from torchtitan_rl_ft.task.plugins.retries import SHORT_WAIT_S, Retries
@@ -163,6 +163,13 @@ class WeightedRewards:
 def allows_overlap(rl: RLSection) -> bool:
     """Return whether calls of the user's rewards may run at the same time."""
     return rl.reward_workers > 1 or rl.reward_concurrency > 1 or rl.isolate_rewards
+
+
+def rescored_specs(config: Sections, hosted: Collection[str] = ()) -> list[str]:
+    """Return the rewards that can score a stored response again, and may have changed unseen: the
+    user's own, without the `hosted` ones, which need an episode's instance."""
+    specs = (spec for spec in job_reward_specs(config) if spec not in hosted)
+    return [spec for spec in specs if not loading.is_built_in(PluginSpec.parse(spec))]
 
 
 def reward_turn(rl: RLSection) -> asyncio.Lock | None:
