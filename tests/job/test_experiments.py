@@ -21,6 +21,7 @@ from torchtitan_rl_ft.config.resolve import Resolved, resolve
 from torchtitan_rl_ft.config.schema.keys import load_schema
 from torchtitan_rl_ft.job import experiment, failed_code, rescoring, run_lock, setup
 from torchtitan_rl_ft.job.preflight.inputs import opened
+from torchtitan_rl_ft.job.resuming import Resume, step_to_compare
 from torchtitan_rl_ft.job.roles import supervisor
 from torchtitan_rl_ft.journal.episode_turns import TurnRow
 from torchtitan_rl_ft.journal.samples import SampleChunk
@@ -237,11 +238,23 @@ def test_a_failure_that_a_restart_has_cured_excuses_nothing():
     assert "another reward" in refusal()
 
 
-def test_only_a_complete_run_is_scored_again(monkeypatch):
-    monkeypatch.setattr(rescoring, "changed_reward", lambda job, step, warn: f"at step {step}")
+def test_the_supervisor_scores_only_a_complete_run_again(monkeypatch):
+    monkeypatch.setattr(rescoring, "changed_reward", lambda job, step: f"at step {step}")
     assert f"another reward: at step {SAVED}" in refusal(COMPLETE)
     resume(COMPLETE, ALLOW)
     resume()
+
+
+def test_an_unfinished_run_is_compared_only_with_batches_of_its_own_reward():
+    assert Resume(configured()).step_to_compare() == SEALED
+    resume()
+    assert step_to_compare(configured()) == SEALED and not step_to_compare(configured(COMPLETE))
+    fail_in(keep_failing)
+    REWARDS["code"]()
+    assert not Resume(configured()).step_to_compare()
+    resume()
+    assert not step_to_compare(configured())  # the journal still has the old batches
+    assert sealed() == SAVED and not step_to_compare(configured())
 
 
 def test_a_kill_during_the_discard_repeats_it(monkeypatch):

@@ -1,4 +1,4 @@
-"""A complete run is no result for a reward that scores its responses otherwise."""
+"""A run is neither a result nor a start for a reward that scores its responses otherwise."""
 
 import asyncio
 import json
@@ -12,8 +12,14 @@ from upgrade.releases import SEVENTH
 
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import resolve
-from torchtitan_rl_ft.job.rescoring import changed_reward, check_scores
-from torchtitan_rl_ft.job.resuming import Resume
+from torchtitan_rl_ft.job import experiment, user_code
+from torchtitan_rl_ft.job.preflight.inputs import opened
+from torchtitan_rl_ft.job.rescoring import changed_reward, check_resume, check_scores
+from torchtitan_rl_ft.job.resuming import Resume, saved_step
+from torchtitan_rl_ft.rollout import judging
+from torchtitan_rl_ft.rollout.outdated_samples import DiscardOrder
+
+ALLOW, LONGER = "--recovery.allow_changes", "--training.steps=9"
 
 REWARD = """
 import functools, os, random
@@ -34,7 +40,7 @@ def Width(completions, image, **_):
 
 @pytest.fixture
 def check(tmp_path, monkeypatch):
-    """Returns the warnings for a job whose reward adds something to what has scored the run."""
+    """Checks a job whose reward adds something to what has scored the run."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
     harness.unpack(tmp_path, SEVENTH)
@@ -43,10 +49,9 @@ def check(tmp_path, monkeypatch):
         Path("own.py").write_text(REWARD.format(colour=colour, width=width))
         usual = "--data.path=rows.jsonl", "--rl.reward=own.py:colour,own.py:Width"
         job = resolve(["--job.config_file=job.toml", *usual, "--training.steps=4", *keys])
-        warnings = []
         if step := Resume(job).step_to_rescore():
-            check_scores(job, step, warnings.append)
-        return warnings
+            check_scores(job, step)
+        return job
 
     return check
 
@@ -54,12 +59,14 @@ def check(tmp_path, monkeypatch):
 def test_a_variable_that_the_reward_reads_is_a_part_of_it(check, monkeypatch):
     reads = {"width": "float(os.environ['SHIFT'])"}
     monkeypatch.setenv("SHIFT", "0")
-    assert check(**reads) == [] and os.path.getsize("calls") == 4  # each group once
+    check(**reads)
+    assert os.path.getsize("calls") == 4  # each group once
     monkeypatch.setenv("SHIFT", "1")
     with pytest.raises(ConfigError, match="Width now gives 1.* instead of 0.*--to-step 0.*allow_"):
         check(**reads)
     os.remove("calls")
-    assert check("--recovery.allow_changes", **reads) == check("--training.steps=5", **reads) == []
+    check(ALLOW, **reads)
+    check(LONGER, **reads)
     assert not os.path.exists("calls")
 
 
@@ -75,13 +82,14 @@ def test_a_variable_that_the_reward_reads_is_a_part_of_it(check, monkeypatch):
     ],
 )
 def test_noise_is_no_change(check, noise):
-    assert check(colour=noise) == []
+    check(colour=noise)
+    assert os.path.exists("calls")
 
 
 @pytest.mark.extended
 def test_a_rare_difference_must_last_longer(check):
     once = "os.path.getsize('calls') % 4 == 1 and os.path.getsize('calls') < 200"
-    assert check(colour=once) == []
+    check(colour=once)
     with pytest.raises(ConfigError, match="colour now gives"):
         check(colour="os.path.getsize('calls') % 4 == 1")
 
@@ -93,9 +101,59 @@ def test_a_noisy_function_hides_no_change_of_another(check):
 
 
 @pytest.mark.extended
-def test_an_outage_does_not_withhold_the_result(check):
-    (warning,) = check(width="open('absent')")
-    assert "cannot check" in warning and "FileNotFoundError" in warning
+def test_a_reward_that_cannot_be_called_vouches_for_no_result(check):
+    with pytest.raises(
+        ConfigError, match="cannot check.*FileNotFoundError.*allow_changes"
+    ) as error:
+        check(width="open('absent')")
+    assert error.value.exit_code == 1
+    check(ALLOW, width="open('absent')")
+
+
+@pytest.fixture
+def resume(check):
+    """Returns the warnings of a rollout role that trains on, with a reward that reads a file."""
+    job = check(LONGER, width="float(open('shift').read())")
+    own = experiment.Experiment.starting(job, user_code.read(job), 0)
+    experiment.write(job.run_folder, [], own)
+
+    def resume(*keys):
+        warnings = []
+        with opened(check(LONGER, *keys, width="float(open('shift').read())")) as inputs:
+            asyncio.run(check_resume(inputs, warnings.append))
+        return warnings
+
+    return resume
+
+
+def test_an_unfinished_run_keeps_no_score_of_another_reward(resume, check):
+    Path("shift").write_text("0")
+    assert resume() == [] and os.path.getsize("calls") == 4
+    Path("shift").write_text("1")
+    with pytest.raises(ConfigError, match="another reward: Width now.*--to-step 0.*allow_changes"):
+        resume()
+    job = check(LONGER, width="float(open('shift').read())")
+    before = DiscardOrder.read(job)
+    (warning,) = resume(ALLOW)
+    assert "generated and scored again" in warning
+    assert DiscardOrder.read(job) == DiscardOrder(
+        saved_step(job), before.number + 1 if before else 1
+    )
+
+
+@pytest.mark.extended
+def test_an_unfinished_run_waits_for_its_reward(resume, monkeypatch):
+    with pytest.raises(ConfigError, match="cannot check.*FileNotFoundError.*tried again") as error:
+        resume("--environment.outage_timeout_s=0.01")
+    assert error.value.exit_code == 1 and resume(ALLOW) == []
+
+    def pauses(*_):
+        Path("shift").write_text("0")
+        yield 0
+
+    monkeypatch.setattr(judging, "doubling", lambda *_: pauses())
+    (warning,) = resume()
+    assert "tries again" in warning
 
 
 OF_EPISODES = """
@@ -123,12 +181,12 @@ def test_episodes_are_scored_again_without_their_environment(tmp_path, monkeypat
     episodes = EpisodeJob(tmp_path, rl__reward=[f"{own}:score", f"{own}:hosted"])
     asyncio.run(episodes.batch())
     job = resolve([f"--job.config_file={tmp_path}/job.toml"])
-    assert changed_reward(job, 1, pytest.fail) == ""
+    assert changed_reward(job, 1) == ""
     monkeypatch.setenv("SHIFT", "1")
-    assert changed_reward(job, 1, pytest.fail).startswith("score now gives")
+    assert changed_reward(job, 1).startswith("score now gives")
     monkeypatch.setenv("SHIFT", "ask")  # without engines, a judge gives no verdict
     groups = [{"name": "own"}, {"name": "judge", "role": "frozen", "model": f"{tmp_path}/model"}]
     job = resolve(
         [f"--job.config_file={tmp_path}/job.toml", f"--rollout.groups={json.dumps(groups)}"]
     )
-    assert changed_reward(job, 1, pytest.fail) == ""
+    assert changed_reward(job, 1) == ""

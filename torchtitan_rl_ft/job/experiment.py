@@ -224,7 +224,7 @@ def history(earlier: Resolved) -> list[Experiment]:
     run = earlier.run_folder
     code = user_code.stored(run.latest_inputs())
     last = Experiment.of(earlier, code, 0)
-    found = _read(run) or [last]
+    found = recorded(run) or [last]
     found[-1].values = last.values | found[-1].values  # a key may have begun to count since
     if computed := _computed(code):  # they are known only after a job has run
         digests = {path: _digest(code.files[path]) for path in computed}
@@ -246,12 +246,13 @@ def write(run: RunFolder, past: list[Experiment], own: Experiment) -> None:
 
 def note_failure(run: RunFolder, failed: list[str] | None) -> None:
     """Set `failed` for the running job. Raises ConfigError, OSError."""
-    if (found := _read(run)) and found[-1].failed != failed:
+    if (found := recorded(run)) and found[-1].failed != failed:
         found[-1].failed = failed
         write_atomic(run.journal / FILE, msgspec.json.encode(found))
 
 
-def _read(run: RunFolder) -> list[Experiment]:
+def recorded(run: RunFolder) -> list[Experiment]:
+    """Oldest first. Raises ConfigError, OSError."""
     if (content := read_if_exists(path := run.journal / FILE)) is None:
         return []
     try:

@@ -2,6 +2,7 @@
 
 Some prompt groups of the run's last batch are scored again. A function has changed if a score
 differs from the stored one, and if it then gives all responses the same scores in every repeat.
+The supervisor checks a complete run, and the rollout role one that goes on.
 """
 
 from __future__ import annotations
@@ -12,35 +13,43 @@ import itertools
 import logging
 import math
 import tempfile
-from collections.abc import AsyncGenerator, Callable, Iterator
+from collections.abc import AsyncGenerator, Generator, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
 
 import numpy as np
 
+from torchtitan_rl_ft.base.exit_codes import is_transient, like, transient_if
+from torchtitan_rl_ft.base.run_folder import is_supervised
 from torchtitan_rl_ft.config.derived.converted_model import converted_preview
-from torchtitan_rl_ft.config.derived.plugin_spec import PluginSpec
 from torchtitan_rl_ft.config.derived.set_rewards import job_reward_specs
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.job.preflight.inputs import opened
-from torchtitan_rl_ft.job.resuming import ALLOW, start_over
+from torchtitan_rl_ft.job.resuming import (
+    ALLOW,
+    order_discard,
+    saved_step,
+    start_over,
+    step_to_compare,
+)
 from torchtitan_rl_ft.journal.errors import JournalError
 from torchtitan_rl_ft.journal.reach import Reach
 from torchtitan_rl_ft.journal.read_only import read_journal
 from torchtitan_rl_ft.journal.records import arrays_in_file
 from torchtitan_rl_ft.models.images.marks import marks_in
 from torchtitan_rl_ft.models.images.packs import SUFFIX, ImageLost, write_pack
+from torchtitan_rl_ft.rollout.input_checks import Inputs, Warn, WrongReward
 from torchtitan_rl_ft.rollout.judges import Judges
+from torchtitan_rl_ft.rollout.judging import load_patiently
 from torchtitan_rl_ft.rollout.plugins import epochs_per_step
 from torchtitan_rl_ft.rollout.settings import load_codec
 from torchtitan_rl_ft.task.data.codec import Codec
-from torchtitan_rl_ft.task.plugins.loading import is_built_in
 from torchtitan_rl_ft.task.plugins.protocols import PluginContext, Prompt, Response, describe_prompt
 from torchtitan_rl_ft.task.plugins.retries import CallsKeepFailing
 from torchtitan_rl_ft.task.rewards.questions import answering
-from torchtitan_rl_ft.task.rewards.weighted import WeightedRewards, open_rewards
+from torchtitan_rl_ft.task.rewards.weighted import WeightedRewards, open_rewards, rescored_specs
 
 logger = logging.getLogger(__name__)
 
@@ -53,6 +62,8 @@ training, and be right in a few repeats. That it has done so in several groups i
 
 TOLERANCE = 1e-4
 """Relative. A reward model rounds differently on other hardware."""
+
+_SO = ", so something that it reads has changed"
 
 
 @dataclass(frozen=True, eq=False)
@@ -76,46 +87,105 @@ class _Place(NamedTuple):
         return self.group.scores[self.function][self.sample]
 
 
-def check_scores(job: Resolved, step: int, warn: Callable[[str], None]) -> None:
-    """Refuse a run that is complete at `step`, if the reward no longer gives its stored scores.
+class Unchecked(ConfigError):
+    """The stored responses cannot be scored again now."""
+
+
+def check_scores(job: Resolved, step: int) -> None:
+    """Refuse a run that is complete at `step`, unless the reward still gives its stored scores.
     This calls the user's code. Raises ConfigError, OSError."""
-    if change := changed_reward(job, step, warn):
+    run = f"the run in {job.run_folder.path} is complete"
+    try:
+        change = changed_reward(job, step)
+    except Unchecked as e:
+        problem = f"{run}, but {e}. Repair that, or to get the run's result regardless, set {ALLOW}"
+        raise ConfigError(like(e, problem)) from None
+    if change:
         raise ConfigError(
-            f"the run in {job.run_folder.path} is complete, and was trained with another "
-            f"reward: {change}, so something that it reads has changed. {start_over(job)}. "
+            f"{run}, and was trained with another reward: {change}{_SO}. {start_over(job)}. "
             f"To get that run's result, set {ALLOW}"
         )
 
 
-def changed_reward(job: Resolved, step: int, warn: Callable[[str], None]) -> str:
-    """Describe a score in the batch of `step` that has changed. Empty if none is known to have.
-    Raises OSError."""
-    specs = job_reward_specs(job.sections)
-    built_in = [spec for spec in specs if is_built_in(PluginSpec.parse(spec))]
-    if specs == built_in:
-        return ""
+def predict_resume(job: Resolved, step: int, warn: Warn) -> None:
+    """What `check_resume` would find in the batch of `step`. Raises ConfigError, OSError."""
     try:
-        with tempfile.TemporaryDirectory() as scratch:
-            model = converted_preview(job, Path(scratch), required=True)
-            codec = load_codec(job, model)
-            if not (groups := _chosen([*_stored_groups(job, step, codec)])):
+        if change := changed_reward(job, step):
+            raise _other_reward(job, change)
+    except Unchecked as e:
+        warn(f"`torchtitan run` would wait, because {e}")
+
+
+async def check_resume(inputs: Inputs, warn: Warn) -> None:
+    """Keep a job from training on what another reward has taught or scored.
+
+    The rollout role calls this before it opens the journal, because only it can wait for a reward's
+    service. Raises ConfigError, OSError.
+    """
+    job = inputs.resolved
+    if not (step := step_to_compare(job)):
+        return
+    saved, is_allowed = saved_step(job), job.get(ALLOW)
+
+    async def compare() -> str:
+        try:
+            with _checking(), tempfile.TemporaryDirectory() as scratch:
+                trial = _Trial.of(job, inputs.context, inputs.codec, step)
+                is_due = trial and trial.read_data(inputs, Path(scratch))
+                return await trial.change() if trial and is_due else ""
+        except Unchecked as e:
+            if is_allowed:
                 return ""
-            context = PluginContext(job.sections.rl.seed, codec.tokenizer, model)
-            skipped = [*built_in, *groups[0].hosted]
-            if {*specs} <= {*skipped}:
-                return ""
-            trial = _Trial(job, context, groups, step, skipped)
-            trial.read_data(Path(scratch))
-            return asyncio.run(trial.change())
-    except (CallsKeepFailing, ConfigError, ImageLost, JournalError) as e:
-        # An outage must not withhold a result.
-        warn(f"cannot check whether the reward still gives the run's scores: {e}")
+            raise ConfigError(like(e, f"{e}. To resume regardless, set {ALLOW}")) from e.__cause__
+
+    if not (change := await load_patiently(compare, job, warn)):
+        return
+    if saved and not is_allowed:
+        raise _other_reward(job, change)
+    order_discard(job, saved)
+    warn(f"{change}{_SO}. All samples after step {saved} are generated and scored again")
+
+
+def _other_reward(job: Resolved, change: str) -> WrongReward:
+    return WrongReward(
+        f"the run in {job.run_folder.path} was trained with another reward: {change}{_SO}. "
+        f"{start_over(job)}. To continue from those weights, set {ALLOW}"
+    )
+
+
+def changed_reward(job: Resolved, step: int) -> str:
+    """Describe a score in the batch of `step` that has changed. Empty if none has. Raises
+    Unchecked, OSError."""
+    if not rescored_specs(job.sections):
         return ""
+    with _checking(), tempfile.TemporaryDirectory() as scratch:
+        model = converted_preview(job, Path(scratch), required=True)
+        codec = load_codec(job, model)
+        context = PluginContext(job.sections.rl.seed, codec.tokenizer, model)
+        if (trial := _Trial.of(job, context, codec, step)) is None:
+            return ""
+        if job.sections.data.has_rows:
+            with opened(job) as inputs:
+                if not trial.read_data(inputs, Path(scratch)):
+                    return ""
+        return asyncio.run(trial.change())
+
+
+@contextlib.contextmanager
+def _checking() -> Generator[None]:
+    """Raise Unchecked for what prevents a comparison, from the worker's error if there is one."""
+    try:
+        yield
+    except (CallsKeepFailing, ConfigError, ImageLost, JournalError) as e:
+        may_pass = is_transient(e) or (isinstance(e, CallsKeepFailing) and e.may_pass)
+        problem = f"the job cannot check whether the reward still gives the run's scores: {e}"
+        cause = e.__cause__ if isinstance(e, ConfigError) else e
+        raise Unchecked(transient_if(may_pass, problem)) from cause
 
 
 def _stored_groups(job: Resolved, step: int, codec: Codec) -> Iterator[_Group]:
     """A function that has left a response unscored may have seen only a part of the group."""
-    with read_journal(job.run_folder.journal, thorough=False, stopped=True) as rows:
+    with read_journal(job.run_folder.journal, thorough=False, stopped=not is_supervised()) as rows:
         reach = Reach(rows)
         if not (paths := reach.batch_files(step, step)) or reach.batch_damage(step):
             return
@@ -149,7 +219,8 @@ def _chosen(groups: list[_Group]) -> list[_Group]:
 
 
 class _Trial:
-    """Scores `groups` with all functions but the `skipped` ones. Methods raise ConfigError."""
+    """Scores `groups` with all functions but the `skipped` ones. Methods raise what `_checking`
+    catches."""
 
     def __init__(
         self,
@@ -167,17 +238,30 @@ class _Trial:
         self._epochs_per_step = 0.0
         self._images: Path | None = None
 
-    def read_data(self, scratch: Path) -> None:
-        """A complete run has removed its images."""
-        if not self._job.sections.data.has_rows:
-            return
-        with opened(self._job) as inputs:
-            self._epochs_per_step = epochs_per_step(inputs.source, self._job.sections)
-            if inputs.dataset and inputs.has_images:
-                texts = (f"{group.prompt.text}{group.prompt.columns}" for group in self._groups)
-                digests = {mark.digest for text in texts for mark in marks_in(text)}
-                write_pack(scratch / f"stored{SUFFIX}", map(inputs.dataset.image, digests))
-                self._images = scratch
+    @classmethod
+    def of(cls, job: Resolved, context: PluginContext, codec: Codec, step: int) -> _Trial | None:
+        """None if the batch of `step` has nothing to compare."""
+        if not (groups := _chosen([*_stored_groups(job, step, codec)])):
+            return None
+        if not (specs := rescored_specs(job.sections, groups[0].hosted)):
+            return None
+        skipped = [*{*job_reward_specs(job.sections), *groups[0].hosted} - {*specs}]
+        return cls(job, context, groups, step, skipped)
+
+    def read_data(self, inputs: Inputs, scratch: Path) -> bool:
+        """Return False if the groups are of an earlier stage's data. A complete run has removed its
+        images."""
+        if (data := inputs.dataset) is None:
+            return True
+        if data.stage.after_step > self._step:
+            return False
+        self._epochs_per_step = epochs_per_step(inputs.source, self._job.sections)
+        if inputs.has_images:
+            texts = (f"{group.prompt.text}{group.prompt.columns}" for group in self._groups)
+            digests = {mark.digest for text in texts for mark in marks_in(text)}
+            write_pack(scratch / f"stored{SUFFIX}", map(data.image, digests))
+            self._images = scratch
+        return True
 
     async def change(self) -> str:
         async with self._rewards() as rewards:
@@ -219,15 +303,18 @@ class _Trial:
             await rewards.close()
 
     async def _scores(self, rewards: WeightedRewards) -> dict[_Place, float]:
-        found = {}
+        """A failed call gives no score. Raises CallsKeepFailing if a function gives none at all."""
+        found: dict[_Place, float] = {}
         for group in self._groups:
             judged = await rewards.judge(group.prompt, group.responses)
-            for function, scores in judged.scores.items():
+            for term in rewards.of(group.prompt).terms:
+                scores = judged.scores[term.name]
                 for sample, score in enumerate(scores):
-                    if score.error:
-                        raise ConfigError(f"{function} {score.error}")
-                    if score.value is not None and function in group.scores:
-                        found[_Place(group, function, sample)] = score.value
+                    if score.value is not None and term.name in group.scores:
+                        found[_Place(group, term.name, sample)] = score.value
+                error = next((score.error for score in scores if score.error), "")
+                if error and term.name in group.scores.keys() - {at.function for at in found}:
+                    raise CallsKeepFailing(f"{term.name} {error}", [term.spec], may_pass=True)
         return found
 
 

@@ -130,8 +130,42 @@ def border_of(job: Resolved) -> Border | None:
     """Where the job may begin a new stage: at the checkpoint. Raises ConfigError, OSError."""
     if not (job.get(ALLOW) and job.sections.data.has_rows and journaling(job.sections.rollout)):
         return None
+    return border_at(job.run_folder, saved_step(job))
+
+
+def saved_step(job: Resolved) -> int:
+    """That of the checkpoint from which the job resumes, or 0. Raises ConfigError, OSError."""
     saved = _newest_checkpoint(earlier_job(job), job)
-    return border_at(job.run_folder, saved[1].step if saved else 0)
+    return saved[1].step if saved else 0
+
+
+def order_discard(job: Resolved, after_step: int) -> None:
+    """Have all samples after a step generated again. Raises ConfigError, OSError."""
+    order = DiscardOrder.read(job)
+    last = max(StoredRun(job.run_folder.journal).last_order(), order.number if order else 0)
+    DiscardOrder(after_step, last + 1).write(job)
+
+
+def step_to_compare(job: Resolved) -> int:
+    """For a job that trains on and has been recorded, the newest step whose scores its reward must
+    still give, or 0. Raises ConfigError, OSError."""
+    if not (journaling(job.sections.rollout) and saved_step(job) < job.get("training.steps")):
+        return 0
+    return _last_of_own(job, experiment.recorded(job.run_folder))
+
+
+def _last_of_own(job: Resolved, experiments: list[Experiment]) -> int:
+    """The last step that the journal keeps, if the last of `experiments` would have sampled and
+    scored it in the same way. Else 0."""
+    journal, order = StoredRun(job.run_folder.journal), DiscardOrder.read(job)
+    step = journal.last_sealed_step()
+    if order and order.number > journal.last_order():
+        step = min(step, order.saved_step)
+    if not (earlier := [each for each in experiments if each.after_step < step]):
+        return 0
+    own, maker = experiments[-1], earlier[-1]
+    changes = own.changes(maker, job.run_folder.latest_inputs())
+    return 0 if any(c.shapes_samples and own.is_certain(c, maker) for c in changes) else step
 
 
 def trains_nothing(job: Resolved) -> str:
@@ -187,6 +221,14 @@ class Resume:
         """The last step of a complete run whose scores the reward must still give, or 0."""
         return 0 if self._job.get(ALLOW) or not self._sealed_step else self._final_step()
 
+    def step_to_compare(self) -> int:
+        """What `step_to_compare` will give, if a changed score then refuses the job. Else 0."""
+        goes_on = 0 < self.saved_step < self._job.get("training.steps") and self._sealed_step
+        if self._job.get(ALLOW) or self._outdating or not goes_on:
+            return 0
+        kept = [each for each in self._past if each.after_step < self.saved_step]
+        return _last_of_own(self._job, [*kept, self._own])
+
     def find_stage(self) -> None:
         """Open the data if it may be that of another stage. `check` does so too."""
         if border_of(self._job) and (found := [*self._data_problems(model_folder(self._job))]):
@@ -233,8 +275,7 @@ class Resume:
         if self._new_stage:
             inputs.keep_images_of_stage(self._job.run_folder)
         if self._outdating or self._new_stage:  # first, because the next job will see no change
-            last = max(self._journal.last_order(), self._order.number if self._order else 0)
-            DiscardOrder(self.saved_step, last + 1).write(self._job)
+            order_discard(self._job, self.saved_step)
         experiment.write(self._job.run_folder, self._past, self._own)
 
     def _changes_to_samples(self) -> list[Change]:

@@ -82,7 +82,7 @@ OVERRULE = "If the reward is as you intend, set rl.check_reward = false"
 
 
 class WrongReward(ConfigError):
-    """The reference check has proved that the reward is wrong."""
+    """A check has proved that the reward is wrong, or is not the run's."""
 
 
 @dataclass

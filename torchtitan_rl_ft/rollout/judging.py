@@ -34,7 +34,12 @@ from torchtitan_rl_ft.task.environments.pool import EnvironmentPool
 from torchtitan_rl_ft.task.plugins.controls import Control
 from torchtitan_rl_ft.task.plugins.history import code_fingerprint
 from torchtitan_rl_ft.task.plugins.protocols import PluginContext, Prompt, Response
-from torchtitan_rl_ft.task.plugins.retries import FIRST_PAUSE_S, LONGEST_PAUSE_S, Retries
+from torchtitan_rl_ft.task.plugins.retries import (
+    FIRST_PAUSE_S,
+    LONGEST_PAUSE_S,
+    CallsKeepFailing,
+    Retries,
+)
 from torchtitan_rl_ft.task.plugins.workers.process import WorkerRefused
 from torchtitan_rl_ft.task.rewards.filters import Filter, InProcessFilter, WorkerFilter
 from torchtitan_rl_ft.task.rewards.weighted import Judged, WeightedRewards, open_rewards
@@ -161,7 +166,8 @@ async def load_patiently(
     """Load the user's code in workers. If that fails in a run that has begun, wait and try again.
 
     After a restart of the rollout role, the same code has loaded before, so any error is waited
-    for. At the first start of a job, the user may have edited the code, so only a network error is.
+    for. At the first start of a job, the user may have edited the code, so only a network error is,
+    and a failed call of code that has worked.
 
     Raises:
         ConfigError: The error is not one to wait for, or it has lasted for
@@ -173,7 +179,9 @@ async def load_patiently(
         try:
             return await load()
         except ConfigError as e:
-            is_away = isinstance(e.__cause__, WorkerRefused) and e.__cause__.failure.blameless
+            cause = e.__cause__
+            is_away = isinstance(cause, WorkerRefused) and cause.failure.blameless
+            is_away |= isinstance(cause, CallsKeepFailing) and cause.may_pass
             if not ((start_count() > 1 or is_away) and holds_run(resolved)):
                 raise
             limit = f"{deadline.limit_s:g} s (environment.outage_timeout_s)"

@@ -33,6 +33,7 @@ from torchtitan_rl_ft.config.derived.evaluation import EvalRequest, batches_of
 from torchtitan_rl_ft.config.derived.model_folder import model_folder
 from torchtitan_rl_ft.config.derived.profile_steps import parse_steps
 from torchtitan_rl_ft.config.derived.retention import limited_by_disk
+from torchtitan_rl_ft.config.derived.start_state import holds_run
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.planning import concurrency
 from torchtitan_rl_ft.config.planning.job_plan import JobPlan
@@ -91,6 +92,7 @@ from torchtitan_rl_ft.task.data.stages import FIRST_STAGE, Stage
 from torchtitan_rl_ft.task.plugins.protocols import DataSource, PluginContext
 from torchtitan_rl_ft.task.plugins.stacks import logging_stack_on_exit
 from torchtitan_rl_ft.task.rewards.questions import answering
+from torchtitan_rl_ft.task.rewards.weighted import rescored_specs
 from torchtitan_rl_ft.weights.export.writer import ExportError
 
 if TYPE_CHECKING:
@@ -343,6 +345,10 @@ async def _load_plugins(
         inputs.dataset.save_images(resolved.run_folder)
     note = note_of(resolved.run_folder, Owner.from_environment(), "checked.json")
     try:
+        if note is not None and not note.read() and _trains_on(resolved):
+            from torchtitan_rl_ft.job.rescoring import check_resume  # slow to import
+
+            await check_resume(inputs, warn)
         await check_once_per_job(inputs, note, warn)
     except WrongReward as e:
         end_job_if_deterministic(resolved.run_folder, e, 0)  # the job's error is then this text
@@ -356,6 +362,11 @@ async def _load_plugins(
     )
     held_out = evaluation_sets(source, resolved.sections, codec, EvalRequest.of(resolved))
     return _Plugins(source, scorer, held_out, stage)
+
+
+def _trains_on(job: Resolved) -> bool:
+    """Whether the job continues a run, with a reward that may have changed unseen."""
+    return bool(JobPlan.of(job.sections).trains and rescored_specs(job.sections) and holds_run(job))
 
 
 def _evaluations(

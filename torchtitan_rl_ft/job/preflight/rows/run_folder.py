@@ -7,6 +7,7 @@ import os
 import sys
 import tempfile
 from collections.abc import Generator, Iterator
+from functools import partial
 from pathlib import Path
 
 from torchtitan_rl_ft.base.exit_codes import is_transient
@@ -86,7 +87,7 @@ def resume(start: Start) -> Iterator[Finding]:
     if start.is_real:
         with _naming_mirror(job):
             (found := resuming.Resume(job, start.code)).check()
-            yield from _rescore(job, found)
+            _rescore(job, found)
         return
     if job.get(TRANSPORT) == "auto":  # the run has stored what that became, which is no change
         job = job.with_choice(TRANSPORT, resuming.earlier_job(job).get(TRANSPORT), "as before")
@@ -104,17 +105,22 @@ def resume(start: Start) -> Iterator[Finding]:
             found.check(source, data="never" if start.quick else "always")
         if not start.quick:
             with _naming_mirror(job):
-                yield from _rescore(job, found)
+                if not _rescore(job, found) and (step := found.step_to_compare()):
+                    from torchtitan_rl_ft.job.rescoring import predict_resume  # slow to import
+
+                    yield from warnings_of(partial(predict_resume, job, step))
     yield fact(f"`torchtitan run` would resume {found.position()}")
     yield from (fact(f"it would resume with {change}") for change in found.changes())
     yield from map(fact, found.consequences())
 
 
-def _rescore(job: Resolved, found: resuming.Resume) -> Iterator[Finding]:
+def _rescore(job: Resolved, found: resuming.Resume) -> bool:
+    """Check the scores of a complete run, and return whether it is one."""
     if step := found.step_to_rescore():
         from torchtitan_rl_ft.job.rescoring import check_scores  # slow to import
 
-        yield from warnings_of(lambda warn: check_scores(job, step, warn))
+        check_scores(job, step)
+    return bool(step)
 
 
 @contextlib.contextmanager
