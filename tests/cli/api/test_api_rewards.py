@@ -2,8 +2,10 @@
 
 import asyncio
 import contextlib
+import importlib
 import os
 import signal
+import sys
 import threading
 import time
 
@@ -12,8 +14,11 @@ from reward_bench import context
 from scripts import Project
 
 from torchtitan_rl_ft import Prompt, Response
+from torchtitan_rl_ft.config.derived.plugin_spec import PluginSpec
 from torchtitan_rl_ft.task.plugins import objects
+from torchtitan_rl_ft.task.plugins.sources import Sources
 from torchtitan_rl_ft.task.rewards.functions import Failed, RewardWorkers, WorkerSettings
+from torchtitan_rl_ft.task.rewards.in_script import pool
 from torchtitan_rl_ft.task.rewards.in_script.host import RewardHost
 from torchtitan_rl_ft.task.rewards.in_script.pool import HOST_ENV, ScriptStuck
 
@@ -209,3 +214,30 @@ async def test_a_file_is_closed_once_and_read_again_by_the_next_call(
                 await asyncio.wait_for(workers.close(), 30)
         os.unlink(tmp_path / "rewards.socket")
         assert (tmp_path / "closed").read_text() == "x" * value
+
+
+async def test_a_late_import_gets_the_code_that_the_job_has_kept(
+    tmp_path, open_workers, monkeypatch
+):
+    monkeypatch.setattr("sys.dont_write_bytecode", True)
+    monkeypatch.syspath_prepend(tmp_path)
+    (late := tmp_path / "late_rules.py").write_text("VALUE = 1")
+    (code := Sources()).add(PluginSpec.parse(f"{late}:VALUE"))
+    (inputs := tmp_path / "inputs").mkdir()
+    code.write(inputs)
+    late.write_text("VALUE = 2")
+    monkeypatch.setattr(pool, "job_inputs", lambda: inputs)
+
+    def read(text=""):
+        if text:
+            (writer := threading.Thread(target=late.write_text, args=[text])).start()
+            writer.join()
+        value = importlib.import_module("late_rules").VALUE
+        del sys.modules["late_rules"]
+        return value
+
+    with hosting(tmp_path, score=lambda prompt, response: read(response.text)):
+        workers = await open_workers()
+        assert await outcome(workers, "") == 1
+        assert read() == 2  # the script's own import
+        assert await outcome(workers, "VALUE = 3") == 3  # what a reward writes is no edit

@@ -15,7 +15,8 @@ import pkgutil
 import sys
 import time
 import traceback
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
+from contextvars import ContextVar
 from importlib import machinery, util
 from pathlib import Path
 from types import CodeType
@@ -37,6 +38,10 @@ CLOCK_ERROR_S = 2.0  # of a file's time stamps
 
 _load = functools.cache(Sources.load)
 
+_of_jobs: list[_Imports] = []
+_in_use: ContextVar[_Imports | None] = ContextVar("kept code", default=None)
+"""In a script: those of its running jobs, and that of the job whose reward it runs."""
+
 
 def sources() -> Sources:
     """The code of this process's job. Outside a job, it is read from the user's files."""
@@ -49,16 +54,57 @@ def use(since: float | None = None) -> None:
     inputs = job_inputs()
     has_code = any(not key.startswith("torchtitan_rl_ft.") for key in sources().named)
     if inputs and has_code and not any(isinstance(f, _Imports) for f in sys.meta_path):
-        since = since or max(sources().read_at, time.time() - CLOCK_ERROR_S)
-        _Imports(inputs, since).install()
+        _Imports(inputs, sources(), since).install()
+
+
+class ForScript:
+    """Gives a script the sources that a job has kept in `inputs`, while it runs that job's rewards.
+    Its other imports stay as they are. Close it when the job has ended. Raises OSError."""
+
+    def __init__(self, inputs: Path) -> None:
+        self._imports = _Imports(inputs, Sources.load(inputs), None)
+        _hook_script()
+        _of_jobs.append(self._imports)
+
+    @contextlib.contextmanager
+    def in_use(self) -> Generator[None]:
+        token = _in_use.set(self._imports)
+        try:
+            yield
+        finally:
+            _in_use.reset(token)
+
+    def close(self) -> None:
+        _of_jobs.remove(self._imports)
+
+
+@functools.cache
+def _hook_script() -> None:
+    """Python cannot remove an audit hook, so these stay, and do nothing between jobs."""
+    from_disk = machinery.SourceFileLoader.get_code
+
+    def get_code(loader: machinery.SourceFileLoader, fullname: str) -> CodeType | None:
+        imports = _in_use.get()
+        source = imports.source_for(loader, fullname) if imports and imports in _of_jobs else None
+        if source is None:
+            return from_disk(loader, fullname)
+        return loader.source_to_code(source, loader.path)
+
+    def note_write(event: str, arguments: tuple[Any, ...]) -> None:
+        for imports in [*_of_jobs]:  # a reward may write its file in any thread
+            imports.note_write(event, arguments)
+
+    machinery.SourceFileLoader.get_code = get_code  # pyrefly: ignore
+    sys.addaudithook(note_write)
 
 
 class _Imports:
     """Serves kept files, and keeps others at their first use. Files that appear `since` the process
     began, or that the job writes, stay on disk: they may be a model's program under test."""
 
-    def __init__(self, inputs: Path, since: float) -> None:
-        self.inputs, self.sources, self._since = inputs, sources(), since
+    def __init__(self, inputs: Path, code: Sources, since: float | None) -> None:
+        self.inputs, self.sources = inputs, code
+        self._since = since or max(code.read_at, time.time() - CLOCK_ERROR_S)
 
     def install(self) -> None:
         from multiprocessing import spawn
@@ -66,12 +112,11 @@ class _Imports:
         from_disk, for_child = machinery.SourceFileLoader.get_code, spawn.get_preparation_data
 
         def get_code(loader: machinery.SourceFileLoader, fullname: str) -> CodeType | None:
-            path = os.path.abspath(loader.path)
-            source = self._source(path) if is_users(path, fullname or "") else None
-            if source is None:
+            if (source := self.source_for(loader, fullname)) is None:
                 return from_disk(loader, fullname)
             code = loader.source_to_code(source, loader.path)
             lines = io.StringIO(util.decode_source(source)).readlines()
+            path = os.path.abspath(loader.path)
             linecache.cache[code.co_filename] = (len(source), None, lines, path)  # never expires
             return code
 
@@ -81,7 +126,7 @@ class _Imports:
         sys.path_hooks.insert(0, functools.partial(_Folder, self))
         sys.path_importer_cache.clear()
         sys.meta_path.append(self)
-        sys.addaudithook(self._note_write)
+        sys.addaudithook(self.note_write)
         if sys.excepthook is sys.__excepthook__:  # which reads its lines from disk
             sys.excepthook = traceback.print_exception
 
@@ -98,8 +143,10 @@ class _Imports:
         folder = self.sources.modules.get(name)
         return _Folder(self, folder).find_spec(name) if folder else None
 
-    def _source(self, path: str) -> bytes | None:
-        if os.path.exists(written_mark(path, self.inputs)):
+    def source_for(self, loader: machinery.SourceFileLoader, fullname: str) -> bytes | None:
+        """None if the module comes from disk."""
+        path = os.path.abspath(loader.path)
+        if not is_users(path, fullname or "") or os.path.exists(written_mark(path, self.inputs)):
             return None
         copy, current, is_old = copy_of(path, self.inputs), None, False
         with contextlib.suppress(OSError):
@@ -116,7 +163,7 @@ class _Imports:
             logger.warning("%s has changed; this job runs %s", path, copy)
         return kept
 
-    def _note_write(self, event: str, arguments: tuple[Any, ...]) -> None:
+    def note_write(self, event: str, arguments: tuple[Any, ...]) -> None:
         """Tell every process of the job when this one overwrites a kept file."""
         if event == "open" and arguments[2] & (os.O_WRONLY | os.O_RDWR):
             target = arguments[0]

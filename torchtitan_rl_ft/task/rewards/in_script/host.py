@@ -11,12 +11,13 @@ import time
 import traceback
 from collections import Counter
 from collections.abc import Generator
+from pathlib import Path
 from types import FrameType
 from typing import override
 
 from torchtitan_rl_ft.config.derived.plugin_spec import PluginSpec
 from torchtitan_rl_ft.config.errors import ConfigError
-from torchtitan_rl_ft.task.plugins import loading, objects
+from torchtitan_rl_ft.task.plugins import kept_code, loading, objects
 from torchtitan_rl_ft.task.plugins.awaiting import awaited, borrowing_thread
 from torchtitan_rl_ft.task.plugins.cleanup_code import cleans_up, thread_frames
 from torchtitan_rl_ft.task.plugins.forks.client import address
@@ -66,6 +67,7 @@ class RewardHost:
         self._spared_until_s = 0.0
         self._cleanup_s, self._cleans_until_s = 0.0, 0.0
         self._shared: dict[int, RewardWorker] = {}  # of the files that the job has imported
+        self._code: kept_code.ForScript | None = None  # once the job has kept its code
 
     def serve(self, timeout_s: float) -> None:
         """Answer the requests that arrive within `timeout_s`."""
@@ -100,6 +102,8 @@ class RewardHost:
         connections = [key.data for key in self._selector.get_map().values() if key.data]
         with contextlib.ExitStack() as stack:
             stack.callback(self._imports.forget)
+            if self._code:
+                stack.callback(self._code.close)
             for each in (self._listener, self._selector, *(c.end for c in connections)):
                 stack.enter_context(each)
             with self._as_worker():
@@ -146,11 +150,17 @@ class RewardHost:
             return self._close(connection)
         if self.is_stopping:
             return _STOPPING
-        if "load" in request:
-            self._cleanup_s = request.get("cleanup_s", 0.0)
-            return self._load(connection, request["load"])
-        assert connection.functions is not None
-        answer = awaited(connection.functions.start(request))
+        if request.get("inputs") and self._code is None:
+            try:
+                self._code = kept_code.ForScript(Path(request["inputs"]))
+            except OSError as e:
+                return {"error": f"cannot read the job's code: {e}", "transient": True}
+        with self._code.in_use() if self._code else contextlib.nullcontext():
+            if "load" in request:
+                self._cleanup_s = request.get("cleanup_s", 0.0)
+                return self._load(connection, request["load"])
+            assert connection.functions is not None
+            answer = awaited(connection.functions.start(request))
         return _STOPPING if self.is_stopping else answer
 
     def _load(self, connection: _Connection, setup: Json) -> Json:
