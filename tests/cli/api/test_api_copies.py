@@ -18,7 +18,7 @@ def send(job, file=None):
     from torchtitan_rl_ft.job import user_code
     given = Overrides(job)
     resolved = calling._job(file, given.values)
-    with given.objects.served(resolved) as (folder, _):
+    with given.objects.served(resolved, lambda: False) as (folder, _):
         shutil.rmtree("stored", ignore_errors=True)
         shutil.copytree(folder, "stored", ignore=lambda *_: ["forks.socket", "rewards.socket"])
     specs = [f"{s.location}:{s.name}" for s in user_code.specs(resolved)]

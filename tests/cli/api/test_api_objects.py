@@ -153,7 +153,7 @@ def send(monkeypatch):
         def store(job):
             given = Overrides(job)
             folder, _ = stack.enter_context(
-                given.objects.served(dispatch.job_of(None, given.values))
+                given.objects.served(dispatch.job_of(None, given.values), lambda: False)
             )
             monkeypatch.setenv(objects.SCRIPT_ENV, folder)
             return given.values

@@ -6,6 +6,7 @@ import os
 import pytest
 
 from torchtitan_rl_ft import ConfigError, cli, evaluate, preview
+from torchtitan_rl_ft.cli.api import calling
 from torchtitan_rl_ft.supervisor import library_env
 from torchtitan_rl_ft.task.plugins import script_mark
 
@@ -60,3 +61,23 @@ def test_one_process_leaves_its_launcher_and_srun_is_none(monkeypatch):
     assert "TORCHELASTIC_RUN_ID" not in library_env.with_defaults(env)
     library_env.leave_launcher()
     assert env == {"SLURM_PROCID": "0", "CUDA_VISIBLE_DEVICES": "1"}
+
+
+@pytest.mark.parametrize(
+    ("note", "mirror", "needed"),
+    [
+        (None, "", False),
+        (None, "mirror", True),
+        ({"plugins": ["task.py:score"]}, "", True),
+        ({"plugins": ["task.py:score"], "aliases": {}}, "mirror", False),
+    ],
+)
+def test_bytecode_is_digested_only_for_a_run_that_may_be_old(
+    tmp_path, monkeypatch, note, mirror, needed
+):
+    monkeypatch.setattr(calling, "LOOK_S", None)
+    (run := tmp_path / "run").mkdir()
+    if note:
+        (run / script_mark.FILE).write_text(json.dumps(note))
+    keys = {"job.dump_folder": str(run), "checkpoint.mirror": mirror and str(tmp_path / mirror)}
+    assert calling._may_need_bytecode("rl_ft_debug.toml", keys) is needed

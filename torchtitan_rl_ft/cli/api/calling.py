@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import os
 import sys
 import tempfile
@@ -18,10 +19,13 @@ from torchtitan_rl_ft.cli import dispatch
 from torchtitan_rl_ft.cli.api import job_process
 from torchtitan_rl_ft.cli.api.overrides import Overrides
 from torchtitan_rl_ft.cli.commands.init import lacks_a_file
+from torchtitan_rl_ft.config.derived.mirror import mirror_of
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.supervisor import fatal, library_env
-from torchtitan_rl_ft.task.plugins import objects
+from torchtitan_rl_ft.task.plugins import objects, script_mark
+
+LOOK_S = 5.0
 
 _preparing = threading.Lock()
 """No thread forks the script while another imports or pickles for its own call."""
@@ -57,7 +61,9 @@ def call(
             if lacks_a_file(file, given.values):
                 given.values.setdefault("job.dump_folder", f"./outputs/{_script_name()}")
             if command[0] != "eval" or not os.path.isdir(file or ""):
-                folder, hosts = stack.enter_context(given.objects.served(_job(file, given.values)))
+                is_old = functools.partial(_may_need_bytecode, file, given.values)
+                served = given.objects.served(_job(file, given.values), is_old)
+                folder, hosts = stack.enter_context(served)
             elif given.objects.has_any:
                 raise ConfigError(
                     f"{file} is a run folder, which has its own code. To use the script's, pass "
@@ -79,6 +85,21 @@ def _job(file: str | None, values: dict[str, Any]) -> Resolved | None:
     with tempfile.TemporaryDirectory() as empty, contextlib.suppress(ConfigError):
         return dispatch.job_of(file, values | {"job.dump_folder": empty})
     return None  # the command reports that error
+
+
+def _may_need_bytecode(file: str | None, values: dict[str, Any]) -> bool:
+    """True in doubt. Only the job waits for storage that fails, so a thread looks at the run."""
+    found = [True]
+
+    def look() -> None:
+        with contextlib.suppress(ConfigError, OSError):
+            job = dispatch.job_of(file, values)
+            found[0] = script_mark.may_need_bytecode(job.run_folder, bool(mirror_of(job)))
+
+    thread = threading.Thread(target=look, name="run-folder", daemon=True)
+    thread.start()
+    thread.join(LOOK_S)
+    return found[0]
 
 
 def _script_name() -> str:

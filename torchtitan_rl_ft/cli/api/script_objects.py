@@ -87,9 +87,12 @@ class ScriptObjects:
         return not all(loading.is_built_in(spec) for _, spec in self._specs)
 
     @contextlib.contextmanager
-    def served(self, job: Resolved | None) -> Generator[tuple[str, Hosts]]:
+    def served(
+        self, job: Resolved | None, needs_bytecode: Callable[[], bool]
+    ) -> Generator[tuple[str, Hosts]]:
         """A private folder for task/plugins/objects.py, and the hosts that the job needs. `job` is
-        None if it could not be resolved here. Raises ConfigError."""
+        None if it could not be resolved here. `needs_bytecode` tells whether its run may have the
+        digests of an earlier release. Raises ConfigError."""
         named = user_code.plugins(job) if job else {}
         plugins = [(key, spec) for key, specs in named.items() for spec in specs] or self._specs
         plugins = [(key, spec) for key, spec in plugins if not loading.is_built_in(spec)]
@@ -109,7 +112,8 @@ class ScriptObjects:
             if forks_environment or forks_rewards:
                 forks = stack.enter_context(contextlib.closing(ForkServer(folder, script)))
             digests = _unspoiled(self._digests(plugins, modules, self._contents))
-            self._store(Path(folder), plugins, modules, digests, elsewhere)
+            of_bytecode = self._of_bytecode(digests) if digests and needs_bytecode() else {}
+            self._store(Path(folder), plugins, modules, digests, of_bytecode, elsewhere)
             if has_rewards and not forks_rewards:
                 stack.callback(self._note_effects, plugins, digests)
                 rewards = stack.enter_context(contextlib.closing(RewardHost(folder, script)))
@@ -134,6 +138,7 @@ class ScriptObjects:
         plugins: Plugins,
         modules: ScriptModules,
         digests: Digests,
+        of_bytecode: dict[str, str],
         elsewhere: EnvironmentSection | None,
     ) -> None:
         """`elsewhere` is an environment that has its own interpreter, and so needs copies too."""
@@ -141,10 +146,10 @@ class ScriptObjects:
             "python": sys.implementation.cache_tag,
             "sources": {},
             "values": {},
+            "bytecode": of_bytecode,
         }
         for (part, name), digest in digests.items():
             index[part][name] = digest
-        index["bytecode"] = self._of_bytecode(digests)
         copied = [
             (key, spec)
             for key, spec in plugins

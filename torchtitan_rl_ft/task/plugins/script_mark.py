@@ -40,10 +40,22 @@ def aliases(run: RunFolder) -> dict[str, str]:
     OSError."""
     if "aliases" in (note := _read(run) or {}):
         return note["aliases"]
+    if not _is_of_bytecode(run, note):
+        return {}
+    return from_upgrade("script_digests:aliases")(run.latest_inputs())
+
+
+def may_need_bytecode(run: RunFolder, is_mirrored: bool) -> bool:
+    """Whether `aliases` may need the digests of the script's bytecode. A mirror may hold a run of
+    any release. Raises OSError."""
+    note = _read(run) or {}
+    return "aliases" not in note and (is_mirrored or _is_of_bytecode(run, note))
+
+
+def _is_of_bytecode(run: RunFolder, note: dict[str, Any]) -> bool:
     inputs = run.latest_inputs()
     stored = objects.index_in(inputs and inputs / objects.FOLDER)
-    is_of_bytecode = "bytecode" not in stored if stored else bool(note)
-    return from_upgrade("script_digests:aliases")(inputs) if is_of_bytecode else {}
+    return "bytecode" not in stored if stored else bool(note)
 
 
 def problem(run: RunFolder, plugins: Iterable[PluginSpec]) -> str:
