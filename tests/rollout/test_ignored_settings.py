@@ -8,7 +8,6 @@ from chat_models import CHATML, save_tokenizer
 from data_files import jsonl, write
 
 from torchtitan_rl_ft.config.errors import ConfigError
-from torchtitan_rl_ft.config.planning.layout import choices
 from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.rollout import input_checks
 from torchtitan_rl_ft.rollout.plugins import open_source
@@ -56,12 +55,11 @@ def test_only_a_run_that_began_with_an_ignored_key_may_go_on(inputs, monkeypatch
     opened = inputs([row], key)
     with pytest.raises(ConfigError, match=error):
         opened.require_used_settings()
-    for module in (choices, input_checks):
-        monkeypatch.setattr(module, "holds_run", lambda _: True)
-    monkeypatch.setattr(choices, "earlier_job", lambda _: job_of())
+    monkeypatch.setattr(input_checks, "holds_run", lambda _: True)
+    opened.earlier = job_of()
     with pytest.raises(ConfigError, match=error):  # the resume has added it
         opened.require_used_settings()
-    monkeypatch.setattr(choices, "earlier_job", lambda _: job_of(key))
+    opened.earlier = job_of(key)
     opened.require_used_settings()
     opened.dataset.begins_stage = True
     with pytest.raises(ConfigError, match=error):

@@ -159,6 +159,10 @@ class Resolved:
         is_recipe = names_recipe(self.sections.job.config_file)
         return origin.is_users and not is_left_unset(origin, is_recipe)
 
+    def keeps(self, earlier: Resolved | None, *paths: str) -> bool:
+        """True unless one of these keys has another value in `earlier`."""
+        return earlier is None or all(earlier.get(path) == self.get(path) for path in paths)
+
     def is_free(self, path: str) -> bool:
         """Whether the planner of the layout may choose the value. It may replace a default of any
         kind, its own choice, and a value that a registry function has from `base`."""

@@ -22,7 +22,6 @@ from torchtitan_rl_ft.config.derived.start_state import holds_run
 from torchtitan_rl_ft.config.errors import ConfigError, near_miss
 from torchtitan_rl_ft.config.origins import Source
 from torchtitan_rl_ft.config.planning.job_plan import JobPlan
-from torchtitan_rl_ft.config.planning.layout.choices import run_has
 from torchtitan_rl_ft.journal.exits import ExitNote
 from torchtitan_rl_ft.models.images.marks import Mark, marks_in
 from torchtitan_rl_ft.models.images.packs import SUFFIX, ImageLost, write_pack
@@ -104,6 +103,9 @@ class Inputs:
 
     data_set: str = ""
     """If not empty, `prompts` and the reference check cover only this set of the mixture."""
+
+    earlier: Resolved | None = None
+    """The last job in the run folder, until this one has taken its place."""
 
     @functools.cached_property
     def by_set(self) -> dict[str, Inputs]:
@@ -243,7 +245,7 @@ class Inputs:
         job = self.resolved
         if not holds_run(job):
             return job.sections.data.lenient
-        return run_has(job, keys) and not (self.dataset and self.dataset.begins_stage)
+        return job.keeps(self.earlier, *keys) and not (self.dataset and self.dataset.begins_stage)
 
     def warnings(self) -> Iterator[str]:
         """All that need no call of the reward."""

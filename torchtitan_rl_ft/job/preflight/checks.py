@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 
-from torchtitan_rl_ft.config.planning.layout.choices import run_has
+from torchtitan_rl_ft.config.derived.start_state import holds_run
+from torchtitan_rl_ft.config.planning.layout.choices import earlier_job
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.job.preflight.findings import Finding, refusal, warning
 from torchtitan_rl_ft.job.preflight.rules import (
@@ -166,6 +167,6 @@ def judged(job: Resolved, found: Iterable[Mistake], *, continues: bool) -> Check
     """A mistake that the run already has is only a warning, because a run must resume."""
     report = CheckReport()
     for mistake in found:
-        is_old = continues or run_has(job, mistake.keys)
+        is_old = continues or (holds_run(job) and job.keeps(earlier_job(job), *mistake.keys))
         (report.warnings if is_old else report.problems).append(mistake.text)
     return report

@@ -22,7 +22,7 @@ from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.sections.rl import NUMBERED_ROWS
 from torchtitan_rl_ft.job.preflight import preview_episode
 from torchtitan_rl_ft.job.preflight.rules.evaluation import require_context
-from torchtitan_rl_ft.job.resuming import border_of
+from torchtitan_rl_ft.job.resuming import border_of, earlier_job
 from torchtitan_rl_ft.models.images.marks import MARK, marks_in
 from torchtitan_rl_ft.models.images.packs import ImageLost
 from torchtitan_rl_ft.models.tiny import make_tiny_model
@@ -208,7 +208,9 @@ def opened(resolved: Resolved, *, may_be_missing: bool = False) -> Generator[Inp
                 _refuse_without_the_model()
             raise
         drawn = () if resolved.sections.data.has_rows else _first_batch(resolved, source)
-        inputs = Inputs(resolved, context, codec, source, drawn, stand_in)
+        inputs = Inputs(
+            resolved, context, codec, source, drawn, stand_in, earlier=earlier_job(resolved)
+        )
         inputs.check_images()
         if inputs.dataset and not stand_in:
             inputs.dataset.require_used_columns()

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import contextlib
 import math
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from itertools import product
 from typing import Any
 
 from torchtitan_rl_ft.config.derived.experts import DEGREE as EXPERT_DEGREE
 from torchtitan_rl_ft.config.derived.sglang_arguments import option
-from torchtitan_rl_ft.config.derived.start_state import holds_run
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.origins import Source
 from torchtitan_rl_ft.config.planning.context_degrees import DEGREE as CONTEXT_DEGREE
@@ -140,12 +139,6 @@ def earlier_job(job: Resolved) -> Resolved | None:
     with contextlib.suppress(ConfigError):
         return Resolved.read(job.run_folder.path, only_to_look=True)
     return None
-
-
-def run_has(job: Resolved, keys: Iterable[str]) -> bool:
-    """Whether the job resumes a run that has its values for `keys`."""
-    earlier = earlier_job(job) or job
-    return holds_run(job) and all(earlier.get(key) == job.get(key) for key in keys)
 
 
 def recorded_layout(job: Resolved) -> Resolved:
