@@ -31,7 +31,7 @@ WORKERS ?= 2
 # Many extended tests wait for a time limit, and a third process uses the cores meanwhile.
 ifeq ($(origin WORKERS),file)
 test-all test-extended test-left-out: WORKERS = 3
-test-gpu: WORKERS = 11
+test-gpu: WORKERS = 12
 endif
 RUN_FOLDER ?= outputs/rl_ft-$(shell date +%Y%m%d-%H%M%S)
 

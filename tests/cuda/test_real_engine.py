@@ -84,9 +84,10 @@ def test_other_kinds_of_engine_match_their_estimates(case):
     traced(case)
 
 
-def test_a_resident_engine_needs_no_more_than_its_estimate(tmp_path):
+@pytest.mark.parametrize("keys", ["", "--debug.deterministic=true"], ids=["usual", "reproducible"])
+def test_a_resident_engine_needs_no_more_than_its_estimate(tmp_path, keys):
     """Only that much is free, as if it restarted beside a trainer that has taken all the rest."""
-    text = f"qwen3-0.6b:4 1 {{}} {LORA} --lora.rank=0 {RESIDENT}"
+    text = f"qwen3-0.6b:4 1 {{}} {LORA} --lora.rank=0 {RESIDENT} {keys}"
     job = Case(text.format(139)).job(tmp_path)
     needs = engine(job, engine_groups(job.sections.rollout)[0], policy_size(job), on_gpu=True)
     found = traced(text.format(math.ceil(needs.device_bytes / GIB * 100) / 100))

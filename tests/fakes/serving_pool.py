@@ -52,6 +52,7 @@ class FakeCommands:
     starts: dict[int, int] = field(default_factory=dict)
     is_seeded: bool = True
     on_cpu = True
+    reproducible = False
 
     async def prepare(self, slot: int, places: Sequence[Place]) -> EngineCommand:
         start = self.starts[slot] = self.starts.get(slot, 0) + 1

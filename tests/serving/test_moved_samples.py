@@ -10,7 +10,7 @@ import pytest
 from benchmarks.placement.arms import in_virtual_time
 from benchmarks.placement.loads import JOBS
 from benchmarks.placement.pool import ModelledPool
-from torchtitan_rl_ft.journal.samples import GenerateRequest, RequestFailed
+from torchtitan_rl_ft.journal.samples import GenerateRequest, RequestFailed, Sample
 from torchtitan_rl_ft.serving.engines.client import EngineRefused
 from torchtitan_rl_ft.serving.engines.roles import EngineRole
 from torchtitan_rl_ft.serving.sampling.affinity import prefixes_of
@@ -42,13 +42,18 @@ class Serving:
         self._publishing = asyncio.create_task(self.pool.publish(install_s))
         await asyncio.sleep(0.01)
 
-    async def ask(self, *lengths, prompt=20, affinity="", interruptible=True, **given):
+    async def ask(
+        self, *lengths, prompt=20, affinity="", interruptible=True, starts_over=False, **given
+    ):
         """Returns, for each sample, the slots that have written it."""
         ids, seeds = [next(self._prompts)] * prompt, [prompt + n for n in lengths]
         sampling = {"max_new_tokens": 16384, **given}
         request = GenerateRequest("r", ids, len(seeds), sampling, seeds, 600, affinity=affinity)
         samples = await self.router.generate(
-            request, prefixes=prefixes_of(request), interruptible=interruptible
+            request,
+            prefixes=prefixes_of(request),
+            interruptible=interruptible,
+            starts_over=starts_over,
         )
         for seed, sample in zip(seeds, samples, strict=True):
             assert sample.output_ids == [*range(prompt, seed - 1), 0]
@@ -85,6 +90,28 @@ async def test_a_sample_that_would_change_is_not_moved(reason):
     await serving.publish(0, 5)
     assert await serving.ask(*[2000] * 8, **reason) == [[0]] * 8
     assert serving.pool.models[0].aborts == 0
+
+
+@pytest.mark.parametrize(("starts_over", "writers"), [(False, [0, 1]), (True, [1])])
+@virtual
+async def test_a_sample_that_starts_over_keeps_no_token_of_a_dead_engine(starts_over, writers):
+    serving = Serving()
+    await serving.publish(0, 2)
+    killing = asyncio.create_task(serving.pool.kill_and_replace(0, after_s=3))
+    assert await serving.ask(4000, starts_over=starts_over) == [writers]
+    assert (serving.router.wasted_tokens > 0) == starts_over
+    await killing
+
+
+@virtual
+async def test_held_samples_start_over_unless_they_have_finished():
+    serving = Serving(1)
+    await serving.publish(0)
+    columns = {"output_ids": [7, 7], "logprobs": [0.0, 0.0], "versions": [0, 0]}
+    held = [Sample(**columns, finish_reason=reason) for reason in ("stop", None)]
+    request = GenerateRequest("r", [1] * 20, 2, {"max_new_tokens": 99}, [24, 24], 600, held=held)
+    samples = await serving.router.generate(request, starts_over=True)
+    assert [list(sample.output_ids) for sample in samples] == [[7, 7], [20, 21, 22, 0]]
 
 
 @pytest.mark.parametrize(

@@ -76,6 +76,18 @@ def test_a_resident_trainer_that_never_fits_tells_the_planner(tmp_path, monkeypa
     assert must_offload(job.run_folder).read() == [True] * planned
 
 
+def test_a_reproducible_job_waits_for_memory_and_changes_no_pass(saver, monkeypatch):
+    monkeypatch.setattr(savings, "_wait", lambda seconds: None)
+    memory, errors = saver("--debug.deterministic=true"), []
+    for _ in range(3):
+        with pytest.raises(PassTooLarge) as raised:
+            fail(memory, "CUDA error: CUBLAS_STATUS_ALLOC_FAILED")
+        errors.append(raised.value)
+    assert [error.can_repeat for error in errors] == [True, True, False]
+    assert "debug.deterministic" in str(errors[-1])
+    assert memory.history.savings == savings.Savings()
+
+
 def test_another_error_changes_nothing(saver):
     with pytest.raises(RuntimeError, match="illegal"):
         fail(saver(), "CUDA error: an illegal memory access was encountered")

@@ -6,6 +6,7 @@ schema/      all keys: those of sections/, TorchTitan's and other packages'
 loading/     the command line, TOML files, conditional defaults and automatic values
 origins.py   where a value comes from
 resolve.py   command line, file, registry function and defaults, merged into a `Resolved`
+reproducible.py  whether faults may change the job's result, and what acts on that
 stored.py    reads the configuration that a run has stored
 overlay.py   applies a `Resolved` to TorchTitan's trainer config
 derived/     what follows from it: engine groups, model folder, session, fresh start or resume

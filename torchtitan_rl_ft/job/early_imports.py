@@ -11,6 +11,7 @@ from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.planning.job_plan import JobPlan
 from torchtitan_rl_ft.config.planning.layout.choices import default_layout, is_automatic
 from torchtitan_rl_ft.config.planning.threads import thread_env
+from torchtitan_rl_ft.config.reproducible import is_reproducible
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.models.platform import sglang_fork_server
 from torchtitan_rl_ft.serving.engines.launch import SGLangCommands, has_accelerator
@@ -39,6 +40,11 @@ def server_env(job: Resolved) -> dict[str, str] | None:
     if not plan.count("engine"):
         return None
     commands = SGLangCommands(
-        sections.rollout, folder.model, folder, on_cpu=True, forked=sections.recovery.fork_server
+        sections.rollout,
+        folder.model,
+        folder,
+        on_cpu=True,
+        forked=sections.recovery.fork_server,
+        reproducible=is_reproducible(job),
     )
     return commands.fork_server_env(interpreter_env(os.environ) | thread_env(plan, "engine"))

@@ -33,6 +33,7 @@ from torchtitan_rl_ft.config.loading.automatic import data_parallel_parts
 from torchtitan_rl_ft.config.planning.cluster_plan import ClusterPlan
 from torchtitan_rl_ft.config.planning.job_plan import JobPlan
 from torchtitan_rl_ft.config.planning.role_types import RoleKind
+from torchtitan_rl_ft.config.reproducible import is_reproducible
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.job.setup import trainer_spec
 from torchtitan_rl_ft.journal.messages import LeaveRequest
@@ -59,6 +60,8 @@ def why_refused(job: Resolved, groups: int) -> str | None:
         return "this job has no trainers (rollout.debug_mode)"
     if not ft.enable and groups != 1:
         return "this job was started without fault_tolerance.enable"
+    if is_reproducible(job) and groups != ft.replica_groups:
+        return "with debug.deterministic, the number of groups stays, because it orders the sums"
     if groups < ft.min_replica_size:
         return f"ask for at least fault_tolerance.min_replica_size = {ft.min_replica_size}"
     if groups > most:

@@ -35,6 +35,7 @@ from torchtitan_rl_ft.config.planning.engine_options import (
 from torchtitan_rl_ft.config.planning.engine_sharding import tensor_parallel_sizes
 from torchtitan_rl_ft.config.planning.rates import BYTES_PER_S
 from torchtitan_rl_ft.config.planning.step_time import step_time
+from torchtitan_rl_ft.config.reproducible import is_reproducible
 from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.job.preflight.rows import sharding
 from torchtitan_rl_ft.job.preflight.start import Command, Start
@@ -103,6 +104,7 @@ class Engine:
             on_cpu=False,
             load=load,
             needs_prefix_cache=needs_prefix_cache(job),
+            reproducible=is_reproducible(job),
         )
         with assume_gpus([Gpu("0", self.gpu)]):
             command, self.fingerprint = prepared(commands), commands.fingerprint(0)
@@ -417,6 +419,25 @@ def test_states_leave_room_for_a_long_evaluation_and_limit_the_speed():
     assert default.time().generation_s > 1.4 * Engine(model=RECURRENT).time().generation_s
 
 
+def test_an_engine_of_a_reproducible_job_never_prefills_a_decoded_token():
+    plain, engine = Engine(), Engine("--debug.deterministic=true")
+    flags = {"--enable-deterministic-inference", "--disable-radix-cache"}
+    assert {*flags, "--enable-fp32-lm-head"} <= {*engine.argv} and not flags & {*plain.argv}
+    assert engine.env["SGLANG_MIN_NEW_TOKEN_RATIO_FACTOR"] == "1"
+    assert "SGLANG_MIN_NEW_TOKEN_RATIO_FACTOR" not in plain.env
+    assert float(engine[STATIC_FRACTION]) == engine.memory.static_fraction(engine.gpu)
+
+
+def test_a_cpu_engine_of_a_reproducible_job_has_one_thread(tmp_path, monkeypatch):
+    monkeypatch.setenv("OMP_NUM_THREADS", "8")
+    job = Engine().job
+    given = job.sections.rollout, Path(job.get("model.hf_assets_path")), job.run_folder
+    for reproducible, threads in ((False, "8"), (True, "1")):
+        command = prepared(SGLangCommands(*given, on_cpu=True, reproducible=reproducible))
+        command.scratch[""].rmdir()
+        assert command.envs[0]["OMP_NUM_THREADS"] == threads
+
+
 @pytest.mark.extended
 @pytest.mark.timeout(300)
 def test_sglang_resolves_the_options_as_the_estimates_assume():
@@ -444,7 +465,7 @@ def test_sglang_resolves_the_options_as_the_estimates_assume():
     for (name, engine), found in zip(engines.items(), answers, strict=False):
         assert (found["graph_batch"], found["decode_graphs"]) == (256, "full"), name
         assert found["fraction"] == engine.memory.static_fraction(engine.gpu)
-        assert found["fp32_head"] == (name != "seeded")
+        assert found["fp32_head"], name
         assert found["window_ratio"] == engine.memory.options.window_ratio, name
         assert found["images"] == ["cpu", 0], name
         if engine.size.recurrence.layers:

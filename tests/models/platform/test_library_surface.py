@@ -80,6 +80,7 @@ setproctitle/__init__.py setproctitle
 sgl_kernel/__init__.py _load_architecture_specific_ops _preload_cuda_library
 sglang/srt/arg_groups/model_hook.py attention_backends_of
 sglang/srt/batch_invariant_ops/__init__.py enable_batch_invariant_mode
+sglang/srt/batch_invariant_ops/batch_invariant_ops.py _mm_dtype_compat _matmul_persistent_triton
 sglang/srt/entrypoints/http_server.py _wait_and_warmup get_serving serve_generate_request
     _create_error_response
 sglang/srt/configs/model_config.py is_multimodal is_image_understandable_model
@@ -160,6 +161,7 @@ torchtitan/config/manager.py parse_args _load_config _validate_config
 torchtitan/models/common/decoder.py _skip_lm_head
 torchtitan/models/common/moe.py _grouped_mm
 torchtitan/models/qwen3/__init__.py _EMBEDDING_SKIP_INIT _LINEAR_INIT _NORM_INIT
+triton/runtime/autotuner.py do_bench check_disk_cache
 transformers/modeling_utils.py _init_weights
 transformers/integrations/moe.py _apply_gate
 transformers/models/deepseek_v3/modeling_deepseek_v3.py variance_epsilon

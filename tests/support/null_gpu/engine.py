@@ -36,6 +36,7 @@ from torchtitan_rl_ft.config.planning import engine_memory
 from torchtitan_rl_ft.config.planning.concurrency import needs_prefix_cache, peak_load
 from torchtitan_rl_ft.config.planning.engine_options import GIB, GPU_CONTEXT, LARGE_GPU, MIB
 from torchtitan_rl_ft.config.planning.model_sizes import policy_size
+from torchtitan_rl_ft.config.reproducible import is_reproducible
 from torchtitan_rl_ft.models.families import read_architecture
 from torchtitan_rl_ft.models.platform import sglang_server
 from torchtitan_rl_ft.serving.engines import environment
@@ -118,6 +119,7 @@ class _Engine:
             on_cpu=False,
             load=peak_load(job),
             needs_prefix_cache=needs_prefix_cache(job),
+            reproducible=is_reproducible(job),
         )
         with (
             assume_gpus([Gpu("0", gpu_bytes)]),

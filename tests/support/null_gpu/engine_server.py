@@ -5,6 +5,8 @@ start.
   wrappers still run, and allocate the outputs. FlashInfer does not compare a prefill's length with
   the sum that it has read from the GPU.
 * A vision tower keeps its empty windows, because a kernel would count the others.
+* torch says whether a side stream is being captured. SGLang asks cuda-python, which has its own
+  copy of CUDA's runtime.
 * The detokenizer, which uses no GPU, is forked. That saves one import of SGLang.
 * /server_info also reports the scheduler's memory since the last call. From the first call on, the
   scheduler can get only LATER_MIB, as when a trainer has started beside it.
@@ -51,6 +53,18 @@ def _skip_compilers():
         wrapper._qo_indptr_last = property(lambda self: _AnyLength(), _nothing)
 
 
+def _ask_torch_about_captures():
+    import torch
+    from sglang.srt.model_executor.runner_backend_utils.breakable_cuda_graph import (
+        breakable_cuda_graph,
+    )
+
+    from torchtitan_rl_ft.models.platform.patching import patch
+
+    is_capturing = torch.cuda.is_current_stream_capturing
+    patch(breakable_cuda_graph, "_is_stream_capturing", lambda stream: is_capturing())
+
+
 def _report_memory():
     import torch
     from sglang.srt.managers.scheduler import Scheduler
@@ -93,5 +107,6 @@ if __name__ in ("__main__", "__mp_main__"):
         multiprocessing.Process._Popen = staticmethod(_start)
     else:
         _skip_compilers()
+        _ask_torch_about_captures()
         _report_memory()
     runpy.run_module("torchtitan_rl_ft.models.platform.sglang_server", run_name=__name__)

@@ -26,7 +26,8 @@ def automatic_values(job: JobView) -> dict[str, tuple[Any, str]]:
     }
     for key, entry in schema.markers(NoEffect):
         if entry.equals and job.sections.fault_tolerance.enable and job.get(key.path) == 0:
-            found[key.path] = (job.get(entry.equals), entry.equals)
+            value, _ = found.get(entry.equals, (job.get(entry.equals), ""))
+            found[key.path] = (value, entry.equals)
     return found
 
 

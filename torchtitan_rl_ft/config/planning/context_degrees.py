@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 
+from torchtitan_rl_ft.config.origins import Source
 from torchtitan_rl_ft.config.planning.job_plan import JobPlan
 from torchtitan_rl_ft.config.planning.model_sizes import image_tokens
 from torchtitan_rl_ft.config.resolve import Resolved
@@ -24,6 +25,13 @@ def higher_degrees(job: Resolved, model: Dimensions) -> list[int]:
     return sorted(range(job.get(DEGREE) + 1, heads + 1), key=lambda degree: kv_heads % degree > 0)
 
 
+def fewest_groups(job: Resolved) -> int:
+    """The fewest replica groups that another layout of the job may have. A derived minimum is no
+    limit, because it follows the number of groups."""
+    is_derived = job.origins["fault_tolerance.min_replica_size"].source is Source.AUTOMATIC
+    return 1 if is_derived else JobPlan.of(job.sections).min_trainers
+
+
 def flags_to_split(job: Resolved, model: Dimensions) -> str | None:
     """The arguments for a higher degree, on the trainers' present devices if possible. A run and
     its kept session accept them. None if the model allows no higher degree."""
@@ -32,7 +40,7 @@ def flags_to_split(job: Resolved, model: Dimensions) -> str | None:
 
     def shape(degree: int) -> tuple[int, int]:
         ranks = math.lcm(plan.trainers.ranks, degree * unit)
-        return max(plan.min_trainers, plan.trainers.total_ranks // ranks), ranks
+        return max(fewest_groups(job), plan.trainers.total_ranks // ranks), ranks
 
     if not (degrees := higher_degrees(job, model)):
         return None

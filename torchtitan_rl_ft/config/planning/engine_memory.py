@@ -11,6 +11,7 @@ from torchtitan_rl_ft.config.planning.engine_options import (
     GPU_CONTEXT,
     GPU_WORKSPACE,
     HUGE_GPU,
+    REPRODUCIBLE_ARGUMENTS,
     STATES,
     TOKENS,
     EngineOptions,
@@ -18,6 +19,7 @@ from torchtitan_rl_ft.config.planning.engine_options import (
 )
 from torchtitan_rl_ft.config.planning.footprint import GPU_PROCESS, Memory
 from torchtitan_rl_ft.config.planning.model_sizes import image_tokens
+from torchtitan_rl_ft.config.reproducible import is_reproducible
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.sections import EngineGroup
 from torchtitan_rl_ft.models.size import ModelSize
@@ -90,7 +92,10 @@ class EngineMemory(Memory):
 def engine(job: Resolved, group: EngineGroup, model: ModelSize, *, on_gpu: bool) -> EngineMemory:
     """One engine with all its processes."""
     rollout = job.sections.rollout
-    base = () if on_gpu else cpu_arguments(rollout, group)
+    if on_gpu:
+        base = REPRODUCIBLE_ARGUMENTS if is_reproducible(job) else ()
+    else:
+        base = cpu_arguments(rollout, group)
     options = EngineOptions(
         rollout,
         group,

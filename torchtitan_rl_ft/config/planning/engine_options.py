@@ -113,7 +113,22 @@ _PREFILL_GRAPHS = (
     "--debug-cuda-graph",
 )
 _RESERVES = (STATIC_FRACTION, "--chunked-prefill-size", "--moe-a2a-backend")
-_SEEDED = ("--enable-deterministic-inference", "--rl-on-policy-target")
+DETERMINISTIC = "--enable-deterministic-inference"
+
+REPRODUCIBLE_ARGUMENTS = (DETERMINISTIC, NO_PREFIX_CACHE)
+"""What a reproducible job adds on GPUs. A prefill may round differently from decoding, so a result
+must not depend on whether the cache still holds tokens that were decoded."""
+
+NO_RETRACTION = {
+    "SGLANG_INIT_NEW_TOKEN_RATIO": "1000",  # it is multiplied by an option, and then capped at 1
+    "SGLANG_MIN_NEW_TOKEN_RATIO_FACTOR": "1",
+    "SGLANG_CLIP_MAX_NEW_TOKENS_ESTIMATION": str(1 << 30),
+}
+"""These make SGLang admit a request only if the cache has room for its longest response. It would
+otherwise evict running requests from a full cache, and prefill their decoded tokens later."""
+
+_MATCHES_TRAINER = "--rl-on-policy-target"
+_SEEDED = (DETERMINISTIC, _MATCHES_TRAINER)
 _OTHER_BUFFERS = (
     *_SEEDED,
     *(f"--{part}attention-backend" for part in ("", "prefill-", "decode-")),
@@ -204,8 +219,8 @@ class EngineOptions:
         found = list(self._limits)
         if self.sharding.head_per_group and not self._has(HEAD_PER_GROUP):
             found.append(HEAD_PER_GROUP)
-        # The trainer's head is in float32 too, but SGLang has no batch-invariant kernel for it.
-        if not self.seeded:
+        # The trainer's head is in float32 too. That option asks for one in bfloat16.
+        if not self._has(_MATCHES_TRAINER):
             found.append("--enable-fp32-lm-head")
         if self.releases_graphs and not self._has(*_PREFILL_GRAPHS):
             found.append("--disable-prefill-cuda-graph")  # each release copies them to the host

@@ -257,7 +257,11 @@ TITAN_HELP: dict[str, dict[str, str]] = {
         "seed": (
             "Seed for the trainers' random numbers. rl.seed is the one for prompts and sampling."
         ),
-        "deterministic": "Make trainers use PyTorch's deterministic algorithms.",
+        "deterministic": (
+            "Make the job reproducible: it ends with bitwise the same weights whatever faults it "
+            "meets. Trainers and engines use slower kernels, and every step waits for all replica "
+            "groups (docs/internals/reproducibility.md)."
+        ),
         "deterministic_warn_only": (
             "With deterministic, an operator that has no such algorithm causes a warning instead "
             "of an error."

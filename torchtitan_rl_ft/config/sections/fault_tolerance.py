@@ -38,6 +38,7 @@ from torchtitan_rl_ft.config.ranges import (
     PositiveInt,
     Range,
 )
+from torchtitan_rl_ft.config.reproducible import if_reproducible
 
 HEARTBEAT_INTERVAL_MS = 100
 """Between a group's heartbeats to the lighthouse."""
@@ -68,6 +69,12 @@ _AS_A_COLLECTIVE = Automatic(
     Computed(_COLLECTIVE, lambda job: max(1, job.get(_COLLECTIVE))),
     when(_ENABLE, True),
     _COLLECTIVE,
+)
+_ALL_GROUPS = if_reproducible(
+    Computed(
+        "replica_groups",
+        lambda job: job.get("fault_tolerance.replica_groups") if job.get(_ENABLE) else 1,
+    )
 )
 _CONTEXT = "parallelism.context_parallel_degree"
 _DEGREES = ("context_parallel", "tensor_parallel", "data_parallel_shard", "data_parallel_replicate")
@@ -119,7 +126,7 @@ class FaultToleranceSection:
         ),
     ] = 0
 
-    min_replica_size: Annotated[int, OPERATIONAL, MUTABLE] = 1
+    min_replica_size: Annotated[int, OPERATIONAL, MUTABLE, _ALL_GROUPS] = 1
     """Minimum number of replica groups that can commit a step. With fewer, training waits."""
 
     semi_sync_method: Annotated[str | None, SHAPES_LEARNING, SELECTS_OUTER_OPTIMIZER] = None

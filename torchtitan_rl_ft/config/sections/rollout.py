@@ -40,6 +40,7 @@ from torchtitan_rl_ft.config.ranges import (
     PositiveInt,
     Range,
 )
+from torchtitan_rl_ft.config.reproducible import if_reproducible
 
 TOP_K = Range(lambda k: k == -1 or k >= 1, "be -1 (all tokens) or at least 1", "-1 or > 0")
 
@@ -309,7 +310,9 @@ class RolloutSection:
     """How new weights reach the engines. nixl: in memory, through weight servers. disk: through
     files. auto: nixl where it works, else disk (docs/reference/engines.md#weight-transport)."""
 
-    pause_mode: Annotated[Literal["retract", "in_place", "abort"], OPERATIONAL] = "retract"
+    pause_mode: Annotated[
+        Literal["retract", "in_place", "abort"], OPERATIONAL, if_reproducible("abort")
+    ] = "retract"
     """What happens to running requests when an engine loads new weights. retract: their KV cache is
     recomputed. in_place: they keep their KV cache, and engines run without a prefix cache and the
     overlap schedule. abort: they are aborted, then continued from their tokens."""

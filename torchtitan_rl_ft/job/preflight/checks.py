@@ -26,6 +26,7 @@ from torchtitan_rl_ft.job.preflight.rules import (
     optimizing,
     recovery,
     replica_groups,
+    reproducible,
     sizes,
     suspicious,
     unused_keys,
@@ -100,7 +101,7 @@ TRAINING_MISTAKES = (
     evaluation.mistakes,
 )
 
-MISTAKES = (*INPUT_MISTAKES, mistakes.short_context, unused_keys.mistakes)
+MISTAKES = (*INPUT_MISTAKES, mistakes.short_context, reproducible.mistakes, unused_keys.mistakes)
 
 
 @dataclass(frozen=True)

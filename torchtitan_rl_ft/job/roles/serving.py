@@ -46,6 +46,7 @@ from torchtitan_rl_ft.config.markers import GROWS_WITH_MODEL
 from torchtitan_rl_ft.config.planning.cluster_plan import ClusterPlan
 from torchtitan_rl_ft.config.planning.concurrency import needs_prefix_cache, peak_load
 from torchtitan_rl_ft.config.planning.job_plan import JobPlan
+from torchtitan_rl_ft.config.reproducible import is_reproducible
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.schema.keys import load_schema
 from torchtitan_rl_ft.config.sections import Sections
@@ -111,6 +112,7 @@ def main(resolved: Resolved) -> int:
         forked=sections.recovery.fork_server,
         load=peak_load(resolved),
         needs_prefix_cache=needs_prefix_cache(resolved),
+        reproducible=is_reproducible(resolved),
     )
     problem = _problem(sections, commands)
     if problem is not None:

@@ -10,6 +10,7 @@ import torch
 import torch._dynamo
 
 from torchtitan_rl_ft.models.platform.patching import patch
+from torchtitan_rl_ft.models.platform.triton_tuning import choose_without_timing
 
 VARIANTS = 128
 """How often one function may be compiled. A job needs a variant for each kind of layer and each
@@ -42,6 +43,9 @@ def prepare_for_gpus(*, deterministic: bool) -> None:
     """Make Inductor compile a layer once for all lengths, with attention that fits the GPU."""
     from torch._inductor import config, lowering
     from torch._inductor.choices import InductorChoices
+
+    if deterministic:  # Inductor follows PyTorch's flag, but plain Triton kernels do not
+        choose_without_timing()
 
     # The gradients of norms, and the sorting of tokens by expert, would each be compiled again at
     # thresholds of length, in whichever step first crosses one.

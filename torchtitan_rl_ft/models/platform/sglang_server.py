@@ -24,6 +24,7 @@ if __package__:
     from torchtitan_rl_ft.models.platform import (
         sglang_buffers,
         sglang_checksums,
+        sglang_invariance,
         sglang_keys,
         sglang_nixl,
         sglang_pulse,
@@ -38,6 +39,7 @@ if __package__:
 else:  # run by path, by an interpreter that may lack this package
     import sglang_buffers  # type: ignore[import-not-found]
     import sglang_checksums  # type: ignore[import-not-found]
+    import sglang_invariance  # type: ignore[import-not-found]
     import sglang_keys  # type: ignore[import-not-found]
     import sglang_nixl  # type: ignore[import-not-found]
     import sglang_pulse  # type: ignore[import-not-found]
@@ -186,6 +188,7 @@ elif __name__ == "__mp_main__":  # a scheduler that SGLang spawned
     importlib.import_module("sglang.launch_server")  # what it would import first without this file
     bind_stores_to_loopback()
     release_attention_workspace()
+    sglang_invariance.complete_invariant_mode()
     sglang_nixl.provide_package()
     sglang_stages.report_from_stages()
     add_images()

@@ -23,9 +23,12 @@ from torchtitan_rl_ft.config.derived.groups import (
 from torchtitan_rl_ft.config.derived.sglang_arguments import option
 from torchtitan_rl_ft.config.planning.engine_buffers import SCORED_TOKENS
 from torchtitan_rl_ft.config.planning.engine_options import (
+    DETERMINISTIC,
     GIB,
     GPU_CONTEXT,
     LARGE_GPU,
+    NO_RETRACTION,
+    REPRODUCIBLE_ARGUMENTS,
     EngineOptions,
     cpu_arguments,
 )
@@ -83,6 +86,7 @@ class EngineCommands(Protocol):
     same `fingerprint` give equivalent engines."""
 
     on_cpu: bool
+    reproducible: bool
 
     async def prepare(self, slot: int, places: Sequence[Place]) -> EngineCommand:
         """Raises OSError."""
@@ -133,11 +137,12 @@ class SGLangCommands:
         forked: bool = False,
         load: int = 0,
         needs_prefix_cache: bool = False,
+        reproducible: bool = False,
     ) -> None:
         """`forked` starts engines from a fork server where that is possible. `load` and
         `needs_prefix_cache` describe the job's requests (config/planning/concurrency.py)."""
         self._rollout, self._model_path, self._folder = rollout, model_path, folder
-        self.on_cpu, self._load = on_cpu, load
+        self.on_cpu, self.reproducible, self._load = on_cpu, reproducible, load
         self._needs_prefix_cache = needs_prefix_cache
         self._forked = forked and on_cpu and not rollout.engine_python
         self._fractions: dict[tuple[str, int], StaticFraction] = {}  # by group and size of GPU
@@ -152,7 +157,7 @@ class SGLangCommands:
         return EngineLayout(dtype, engine_ranks(fixed), self.on_cpu, given)
 
     def seeded(self, group: EngineGroup) -> bool:
-        return "--enable-deterministic-inference" in self._fixed(group)
+        return DETERMINISTIC in self._fixed(group)
 
     def model_path(self, group: EngineGroup) -> Path:
         if not takes_versions(group):
@@ -301,6 +306,8 @@ class SGLangCommands:
         fixed += cpu_arguments(rollout, group) if self.on_cpu else ["--dtype=bfloat16"]
         if self.on_cpu and group.role == "decode":
             fixed += sglang_cpu.DECODE_ARGUMENTS
+        if self.reproducible and not self.on_cpu:
+            fixed += REPRODUCIBLE_ARGUMENTS
         fixed += stream_arguments(rollout)
         if rollout.pause_mode == "in_place" and takes_versions(group):
             # Running requests keep their cache, so an update cannot flush it, and new requests
@@ -338,6 +345,8 @@ class SGLangCommands:
         if self.on_cpu:
             env |= sglang_cpu.ENVIRONMENT
             env.setdefault("OMP_NUM_THREADS", "1")  # or every engine would take all cores
+        if self.reproducible:  # with more threads, a CPU's attention rounds by the batch
+            env |= {"OMP_NUM_THREADS": "1"} if self.on_cpu else NO_RETRACTION
         env |= host.variables
         if self._rollout.takes_turns:  # torch_memory_saver cannot free such segments
             for name in {"PYTORCH_ALLOC_CONF", "PYTORCH_CUDA_ALLOC_CONF"} & env.keys():

@@ -154,6 +154,7 @@ class Router:
         images: Callable[[], ImageFiles] | None = None,
         *,
         interruptible: bool = True,
+        starts_over: bool = False,
     ) -> list[Sample]:
         """Generate all samples of `request`, and return them in the order of its seeds.
 
@@ -165,6 +166,8 @@ class Router:
             stopper: Finds the request's stop strings in each whole response.
             images: Returns the files of the prompt's images.
             interruptible: Whether running samples may be moved to even out the engines' loads.
+            starts_over: Whether an interrupted sample, also one that the caller holds, loses its
+                tokens instead of being continued.
 
         Raises:
             RequestRejected: An engine refused the request as invalid.
@@ -175,7 +178,7 @@ class Router:
         # A move can split a stop string between two engines. Neither engine sees the whole string
         # then, and only a stopper finds it.
         finds_stop_strings = stopper is not None or not rules.stop
-        continues = can_continue(request.sampling) and finds_stop_strings
+        continues = can_continue(request.sampling) and not starts_over
         work = RoutedWork(
             request=request,
             progress=progress or Progress(request),
@@ -187,9 +190,12 @@ class Router:
             stopper=stopper,
             images=images,
             streamed=rules.max_new_tokens > self._interval_tokens,
-            interruptible=interruptible and continues,
+            continues=continues,
+            interruptible=interruptible and continues and finds_stop_strings,
             indices=list(range(request.n)),
         )
+        if not continues:
+            self.wasted_tokens += work.restart()
         try:
             self._start(work)
             await work.parts.join()
@@ -588,7 +594,7 @@ class Router:
         self._suspects.clear_samples(work.prompt, work.indices)
         if attempt.isolation is Isolation.ALONE:
             others = self._dispatcher.waiting[work.request.group, Isolation.ALONE]
-            if others and work.missing and can_continue(work.request.sampling):
+            if others and work.missing and work.continues:
                 raise _Cleared
             self._dispatcher.end_isolation(attempt)
 
@@ -612,7 +618,7 @@ class Router:
             self._close_leg(work, attempt, leg)
             if leg.draft.finish_reason is None:
                 self.continued_tokens += leg.tokens
-        if not can_continue(work.request.sampling):
+        if not work.continues:
             self.continued_tokens -= work.tokens
             self.wasted_tokens += work.restart()
 

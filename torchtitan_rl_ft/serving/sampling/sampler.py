@@ -117,11 +117,18 @@ class Sampler:
             seeds = [self._random.randint(0, MAX_SEED) for _ in range(request.n)]
             request = replace(request, seeds=seeds)
         stopper = await self._stopper(request, groups[0].name)
-        # Moving a running sample prefills its tokens again. A GPU may round a prefill differently
-        # from decoding, so a move would make a seeded job irreproducible.
+        # Continuing a sample prefills its tokens, which a GPU may round differently from decoding.
+        # Seeded samples therefore move only after a fault, and those of a reproducible job then
+        # start over, which draws the same tokens again.
         seeded_gpu = not self._launcher.on_cpu and any(map(self._launcher.seeded, groups))
         return await self._router.generate(
-            request, progress, prefixes, stopper, images, interruptible=not seeded_gpu
+            request,
+            progress,
+            prefixes,
+            stopper,
+            images,
+            interruptible=not seeded_gpu,
+            starts_over=seeded_gpu and self._launcher.reproducible,
         )
 
     def require_length(self, tokens: int, groups: Sequence[EngineGroup] = ()) -> None:

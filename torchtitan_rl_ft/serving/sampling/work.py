@@ -59,6 +59,8 @@ class RoutedWork:
     images: Callable[[], ImageFiles] | None
     streamed: bool
     """Whether its answers can take several messages. Only then do they show how far they are."""
+    continues: bool
+    """Whether an unfinished sample keeps its tokens when its attempt ends."""
     interruptible: bool
     """Whether another engine would continue a running sample with the same tokens."""
 

@@ -10,7 +10,8 @@ A group of one rank repeats its passes. In a larger one the others wait in a col
 restarts, and its successor does the waiting. history.py says when a change is undone.
 
 No change alters the gradient, beyond the order of its sums. So groups need not agree on them: each
-keeps its own, and a new one takes over those of all others.
+keeps its own, and a new one takes over those of all others. A reproducible job needs that order
+too, so it only waits.
 """
 
 from __future__ import annotations
@@ -38,6 +39,7 @@ from torchtitan_rl_ft.config.planning.trainer_options import (
     LOSS_CHUNK,
     SKIP_LAYERS,
 )
+from torchtitan_rl_ft.config.reproducible import is_reproducible
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.trainer.errors import PassTooLarge
 from torchtitan_rl_ft.trainer.group_link import GroupLink
@@ -80,6 +82,11 @@ LEAST = BEFORE_SPEED | {COMPILE: False}
 POLL_S = 0.25
 STANDBY = "standby"
 
+_ONLY_WAITS = (
+    "with debug.deterministic, the job does not make its passes smaller, because that would change "
+    "its result; lower training.local_batch_size, or turn that key off"
+)
+
 
 class MemorySaver:
     def __init__(self, job: Resolved, abandon_pass: Callable[[], None]) -> None:
@@ -90,6 +97,7 @@ class MemorySaver:
         self._changes = MemoryChanges(job.run_folder, History, conditions, "trainers")
         self._may_restart = is_supervised() and job.get("recovery.role_max_restarts") > 0
         self._patience_s = min(PATIENCE_S, job.get("recovery.below_minimum_timeout_s"))
+        self._only_waits = is_reproducible(job)
         self.chunk_tokens: int = job.get(LOSS_CHUNK)
         self._checkpoints = False  # every layer is checkpointed, and the loss's chunks are small
         self._step = self._commits = 0
@@ -219,7 +227,9 @@ class MemorySaver:
         what += f" with {len(row.samples)} samples" if half else " with one sample"
         what += f" of {tokens} tokens" + " in all" * bool(half)
         history = self._failed(restarts=not alone)
-        fitted, is_last = history.has_fitted(tokens), not half and self._checkpoints
+        half = 0 if self._only_waits else half
+        fitted = history.has_fitted(tokens)
+        is_last = self._only_waits or (not half and self._checkpoints)
         # Waiting again and again would cost more than a change, unless that needs a restart.
         too_often = history.returns > 0 if half else history.returns >= MAX_RETURNS and not alone
         returns = too_often and not earlier.shortage
@@ -238,6 +248,9 @@ class MemorySaver:
         elif not is_last:
             history = replace(history, full_checkpointing=True)
             change = "turning on full activation checkpointing (activation_checkpoint.mode)"
+        elif self._only_waits:
+            self._store(history)
+            return PassTooLarge(f"{what}: {_ONLY_WAITS}")
         else:
             self._store(history)
             remedy = advice.remedy(self._job, adapted=True)

@@ -10,9 +10,11 @@ from typing import Any
 
 from torchtitan_rl_ft.config.derived.experts import DEGREE as EXPERT_DEGREE
 from torchtitan_rl_ft.config.derived.sglang_arguments import option
+from torchtitan_rl_ft.config.derived.start_state import holds_run
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.origins import Source
 from torchtitan_rl_ft.config.planning.context_degrees import DEGREE as CONTEXT_DEGREE
+from torchtitan_rl_ft.config.planning.context_degrees import fewest_groups
 from torchtitan_rl_ft.config.planning.job_plan import JobPlan
 from torchtitan_rl_ft.config.planning.placement import DEVICE_OPTIONS, engine_ranks
 from torchtitan_rl_ft.config.planning.trainer_options import (
@@ -20,6 +22,7 @@ from torchtitan_rl_ft.config.planning.trainer_options import (
     LOSS_CHUNK,
     SKIP_LAYERS,
 )
+from torchtitan_rl_ft.config.reproducible import is_reproducible
 from torchtitan_rl_ft.config.resolve import Resolved
 
 PLACEMENT, ENGINES, ARGUMENTS = "rollout.placement", "rollout.engines", "rollout.engine_args"
@@ -106,7 +109,7 @@ def default_layout(job: Resolved) -> Resolved:
     job = job.with_layout({key: value for key, value in first.items() if is_planned(job, key)})
     plan, rollout = JobPlan.of(job.sections), job.sections.rollout
     ranks = max(1, _fewest_ranks(job) if job.is_free(RANKS) else job.get(RANKS))
-    groups = max(2, plan.min_trainers) if job.is_free(GROUPS) else job.get(GROUPS)
+    groups = max(2, fewest_groups(job)) if job.is_free(GROUPS) else job.get(GROUPS)
     lent = job.sections.recovery.standby == "from_rollout"
     usual = 1 if rollout.groups else 2
     engines = max(usual, rollout.min_engines + lent - len(rollout.external_urls))
@@ -150,10 +153,18 @@ def recorded_layout(job: Resolved) -> Resolved:
     return job
 
 
+def keeps_layout(job: Resolved) -> bool:
+    """Whether the job resumes a reproducible run, whose sums another layout would reorder."""
+    if not (is_reproducible(job) and holds_run(job)):
+        return False
+    earlier = earlier_job(job)
+    return earlier is not None and is_reproducible(earlier) and is_automatic(earlier)
+
+
 def widened(job: Resolved) -> Resolved:
     """Merge the replica groups of a recorded layout if the user has raised a degree since."""
     plan, ranks = JobPlan.of(job.sections), math.lcm(job.get(RANKS), _fewest_ranks(job))
-    groups = max(plan.min_trainers, plan.trainers.total_ranks // ranks)
+    groups = max(fewest_groups(job), plan.trainers.total_ranks // ranks)
     return job if ranks == job.get(RANKS) else assign(job, {RANKS: ranks, GROUPS: groups})
 
 
@@ -165,7 +176,7 @@ def on_kept_engines(job: Resolved, session: Mapping[str, Any]) -> Resolved:
     plan = JobPlan.of((kept := assign(job, {ENGINES: session[ENGINES]})).sections)
     kept = assign(kept, {GROUPS: max(1, plan.active_ranks["engine"] // plan.trainers.ranks)})
     ranks = JobPlan.of(kept.sections).active_ranks
-    fits = kept.get(GROUPS) >= plan.min_trainers and ranks["trainer"] <= ranks["engine"]
+    fits = kept.get(GROUPS) >= fewest_groups(job) and ranks["trainer"] <= ranks["engine"]
     return kept if fits else job
 
 
@@ -205,9 +216,10 @@ def layouts(
             return [job.get(key)]
         return [fixed[key]] if key in fixed else values
 
+    fewest = fewest_groups(job)
     spares = sum(roles.count for roles in plan.with_devices if roles.standby and not roles.group)
     for groups, placement, words in product(
-        options(GROUPS, range(plan.min_trainers, plan.min_trainers + MOST_GROUPS), plan.trains),
+        options(GROUPS, range(fewest, fewest + MOST_GROUPS), plan.trains),
         options(PLACEMENT, ["separate", "colocated"], plan.publishes),
         options(ARGUMENTS, [arguments(job, size) for size in tensor_sizes], plan.generates),
     ):

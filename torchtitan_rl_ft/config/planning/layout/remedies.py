@@ -12,6 +12,7 @@ from torchtitan_rl_ft.base.host.gpus import Gpu
 from torchtitan_rl_ft.config.derived.start_state import holds_run
 from torchtitan_rl_ft.config.errors import ConfigError, listed
 from torchtitan_rl_ft.config.loading.command_line import Override
+from torchtitan_rl_ft.config.origins import Source
 from torchtitan_rl_ft.config.planning.estimates import role_memory
 from torchtitan_rl_ft.config.planning.fit import misfit
 from torchtitan_rl_ft.config.planning.job_plan import JobPlan
@@ -90,7 +91,7 @@ def _settings(job: Resolved) -> Iterator[Change]:
         "rollout.min_engines": 1,
         "rollout.standby_engines": 0,
     }.items():
-        if job.get(key) != cheapest:
+        if job.get(key) != cheapest and job.origins[key].source is not Source.AUTOMATIC:
             yield {key: cheapest}
 
 

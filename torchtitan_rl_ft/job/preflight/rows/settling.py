@@ -11,6 +11,7 @@ from torchtitan_rl_ft.config.planning.job_plan import Host
 from torchtitan_rl_ft.config.planning.layout.choices import (
     default_layout,
     is_automatic,
+    keeps_layout,
     on_kept_engines,
     recorded_layout,
 )
@@ -46,6 +47,11 @@ def layout(start: Start) -> Iterator[Finding]:
         if not cluster.on_ray and not Session(job).has_same_gpus():
             yield from _give_up_session(start)
         yield _default_layout(start, "the CPU")
+    elif keeps_layout(job):  # later checks refuse it like a manual layout if it does not fit
+        start.job = recorded_layout(job)
+        if not cluster.on_ray and not Session(job).has_same_gpus():
+            yield from _give_up_session(start)
+        yield fact(summary(start.job, "a reproducible run, which keeps its layout"))
     elif cluster.on_ray and cluster.autoscale:
         yield _default_layout(start, "a cluster that grows to the job's size")
     elif not checks.all_problems(start.for_rules):  # else the check of the keys reports them
