@@ -247,6 +247,7 @@ def test_the_supervisor_scores_only_a_complete_run_again(monkeypatch):
 
 def test_an_unfinished_run_is_compared_only_with_batches_of_its_own_reward():
     assert Resume(configured()).step_to_compare() == SEALED
+    assert not Resume(configured("--rl.check_reward=false")).step_to_compare()
     resume()
     assert step_to_compare(configured()) == SEALED and not step_to_compare(configured(COMPLETE))
     fail_in(keep_failing)

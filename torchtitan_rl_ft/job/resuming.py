@@ -224,7 +224,8 @@ class Resume:
     def step_to_compare(self) -> int:
         """What `step_to_compare` will give, if a changed score then refuses the job. Else 0."""
         goes_on = 0 < self.saved_step < self._job.get("training.steps") and self._sealed_step
-        if self._job.get(ALLOW) or self._outdating or not goes_on:
+        is_checked = self._job.sections.rl.check_reward and not self._job.get(ALLOW)
+        if self._outdating or not (goes_on and is_checked):
             return 0
         kept = [each for each in self._past if each.after_step < self.saved_step]
         return _last_of_own(self._job, [*kept, self._own])
