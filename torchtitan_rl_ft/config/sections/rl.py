@@ -271,8 +271,9 @@ class RLSection:
     """Weight of each reward in the sum. Empty: 1 for each."""
 
     check_reward: Annotated[bool, OPERATIONAL, MUTABLE] = True
-    """Refuse a reward that the reference check shows to be wrong, and fail a run that never had a
-    gradient, or that has a set, a reward function or a tool which never worked
+    """Refuse a reward that the reference check shows to be wrong, or that scores an unfinished
+    run's responses otherwise. Fail a run that never had a gradient, or that has a set, a reward
+    function or a tool which does not work
     (docs/reference/rewards.md#the-reference-check)."""
 
     reward_timeout_s: Annotated[PositiveFloat, OPERATIONAL, MUTABLE] = 30.0
