@@ -8,9 +8,13 @@ from reference_jobs import LIMIT
 from reference_trainer import Reference
 from weight_distance import load_weights, share_of_update
 
+from torchtitan_rl_ft.base.events import types as ev
 from torchtitan_rl_ft.base.events.log import Kind
 from torchtitan_rl_ft.base.exit_codes import ExitCode
+from torchtitan_rl_ft.config.planning.job_plan import JobPlan
+from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.models.tiny import make_tiny_model
+from torchtitan_rl_ft.reports.warmth import still_cold
 
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(400)]
 
@@ -105,6 +109,29 @@ def test_a_kill_leaves_no_trace_with(tmp_path, keys):
     assert job.failures() == ["trainer-0"] and (job.events(Kind.HEAL) or used_a_snapshot(job))
     assert {event.step for event in job.events(Kind.CHECKPOINT)} == {3, 4}
     assert job.distance_from_reference() < LIMIT
+
+
+@pytest.mark.parametrize("keys", [{"rollout.offload": False}, FSDP], ids=["resident", "fsdp_turns"])
+def test_warm_replacements_meet_a_kill_of_each_role(tmp_path, keys):
+    warm = {"recovery.warm_trainers": True, "recovery.warm_engines": True, "training.steps": 500}
+    gpus = keys.get("fault_tolerance.ranks_per_group", 1)
+    with NullGpuJob(tmp_path, ONE_GROUP | COLOCATED | warm | keys, gpus) as job:
+        job.launch()
+        job.wait_step(1)
+        plan = JobPlan.of(Resolved.read(job.folder.path).sections)
+        job.wait_for(lambda: not still_cold(plan, ev.decode_all(job.events())), "replacements")
+        for name in ("trainer-0", "engine-0"):
+            job.strike(name)
+            job.wait_event(Kind.SPAWN, 2, subject=name)
+            job.wait_step(job.step() + 2)  # one may need only the other role
+        job.wait_until_whole()
+        assert job.failures() == ["trainer-0", "engine-0"] and used_a_snapshot(job)
+        job.shut_down()
+        assert job.end() == ExitCode.REQUEUE, job.story()
+        assert not job.left(within_s=10)
+    assert job.events(Kind.SPAWN, subject="trainer-0")[1].phase == "promoted"
+    assert "engine-0.next" in job.events(Kind.SPAWN, subject="engine-0")[1].data["log"]
+    assert not job.audit().problems
 
 
 def test_a_shutdown_saves_although_it_ends_the_writer_of_pinned_memory(tmp_path):

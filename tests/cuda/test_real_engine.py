@@ -96,6 +96,14 @@ def test_a_resident_engine_needs_no_more_than_its_estimate(tmp_path, keys):
     assert "prefill CUDA graph end" in found.log
 
 
+def test_an_engine_that_starts_ahead_loads_nothing_before_its_gate_opens():
+    """It takes turns, so its scheduler needs the memory saver's preloaded library."""
+    (found,) = trace_engines([f"qwen3-0.6b:2 1 23.99 {LORA} --lora.rank=0"], ahead=True)
+    assert "Init parallel ends" in found.log_at_gate and "Load weight" not in found.log_at_gate
+    assert "Capture target decode CUDA graph end" in found.log and found.version == 1
+    assert found.released < GIB < found.phases["install"].used
+
+
 def test_an_engine_with_latent_attention_has_the_estimated_cache():
     # Two layers cache 30 million tokens, whose indices outweigh all else that a release keeps.
     (found,) = trace_engines([f"glm-4.7-flash:2 1 79.99 {LORA} --lora.rank=0"])

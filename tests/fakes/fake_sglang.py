@@ -350,6 +350,11 @@ async def main() -> None:
         if isinstance(error, str):
             print(f"RuntimeError: {error}", flush=True)
         sys.exit(f"fake engine: cannot start from {args.model_path}")
+    if "TORCHTITAN_RL_FT_ENGINE_GATE" in os.environ:
+        from torchtitan_rl_ft.models.platform import sglang_gate
+
+        sglang_gate.end_with_owner()
+        sglang_gate.wait(arrived=True)
     node_0, _, nodes_port = args.dist_init_addr.partition(":")
     if args.node_rank > 0:
         await join_node_0(node_0, int(nodes_port), Worker(bool(faults.get("orphan"))).open)

@@ -22,6 +22,7 @@ from torchtitan_rl_ft.config.planning.cluster_plan import ClusterPlan
 from torchtitan_rl_ft.config.sections import EngineGroup, RolloutSection
 from torchtitan_rl_ft.config.sections.weights import WeightsSection
 from torchtitan_rl_ft.journal.samples import GenerateRequest
+from torchtitan_rl_ft.models.platform import sglang_gate
 from torchtitan_rl_ft.serving.engines.environment import hosts_of
 from torchtitan_rl_ft.serving.engines.groups import slot_plan
 from torchtitan_rl_ft.serving.engines.launch import (
@@ -51,10 +52,15 @@ class FakeCommands:
     faults: dict[int, list[dict[str, Any]]] = field(default_factory=dict)
     starts: dict[int, int] = field(default_factory=dict)
     is_seeded: bool = True
+    warm: bool = False
+    outdated: bool = False
+    """Engines that were started ahead of time have other settings than new ones would."""
     on_cpu = True
     reproducible = False
 
-    async def prepare(self, slot: int, places: Sequence[Place]) -> EngineCommand:
+    async def prepare(
+        self, slot: int, places: Sequence[Place], *, ahead: bool = False
+    ) -> EngineCommand:
         start = self.starts[slot] = self.starts.get(slot, 0) + 1
         given = self.faults.get(slot, [])
         faults = given[min(start, len(given)) - 1] if given else {}
@@ -74,12 +80,17 @@ class FakeCommands:
             for node, port in enumerate(ports)
         )
         env = {**os.environ, "FAKE_SGLANG_FAULTS": json.dumps(faults)}
-        hosts = await hosts_of(places, self.folder, slot, "")
+        hosts = await hosts_of(places, self.folder, None if ahead else slot, "")
         scratch = {node: host.scratch for node, host in hosts.items()}
+        if ahead:
+            env[sglang_gate.FOLDER_ENV] = str(scratch[""])
         url = f"http://{address}:{ports[0]}"
         return EngineCommand(
             nodes, (env,) * len(nodes), url, scratch, bootstrap if prefill else None
         )
+
+    def use_ahead(self, slot):
+        return not self.outdated, ""
 
     def adapt(self, slot, shortage, tries):
         return tries < 2, "a fake has two other settings"
@@ -239,6 +250,7 @@ async def open_pool(
     *,
     faults: dict[int, list[dict[str, Any]]] | None = None,
     seeded: bool = True,
+    warm: bool = False,
     weights: dict[str, Any] | None = None,
     parking: ParkingTimes | None = None,
     max_restarts: int = 2,
@@ -262,7 +274,7 @@ async def open_pool(
         }
     )
     events = EventList()
-    commands = FakeCommands(settings, model, folder, faults or {}, is_seeded=seeded)
+    commands = FakeCommands(settings, model, folder, faults or {}, is_seeded=seeded, warm=warm)
     servers = None
     if weights is not None:
         section = WeightsSection(**{"memory_folder": str(run / "memory"), **weights})

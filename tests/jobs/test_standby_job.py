@@ -149,3 +149,27 @@ def test_a_group_is_replaced_in_the_place_of_an_engine_which_comes_back(tmp_path
         assert job.end() == ExitCode.INTERRUPTED, job.story()
         assert not job.audit().problems
         assert not job.left(within_s=10.0)
+
+
+def test_a_warm_trainer_leaves_and_returns_with_its_group(tmp_path):
+    def scale(groups: int) -> None:
+        done = job.command("scale", str(job.folder.path), f"--replica-groups={groups}")
+        assert done.returncode == 0, done.stderr
+
+    def standby() -> ProcessId:
+        job.wait_for(lambda: job.folder.role("standby-1"), "the second group's standby")
+        return job.process_of("standby-1")
+
+    with Job(tmp_path / "run") as job:
+        job.start("--recovery.warm_trainers=true", "--training.steps=5000", "--rollout.engines=1")
+        first = standby()
+        scale(1)
+        job.wait_event(Kind.SCALE, subject=GROUP)
+        assert not first.alive() and job.process_of(STANDBY).alive()
+        scale(2)
+        second = standby()
+        job.strike(GROUP)
+        job.wait_event(Kind.PROMOTE, subject=GROUP)
+        job.wait_until_whole()
+        assert job.process_of(GROUP) == second
+        assert [e.data["subject"] for e in job.events(Kind.EXIT) if e.phase == "fault"] == [GROUP]

@@ -274,3 +274,32 @@ def test_a_promoted_spare_and_the_lost_group_exchange_their_gpus(start, tmp_path
     kill(first)
     assert job.wait_for(Kind.SPAWN, "trainer-1", n=2).data["pid"] == spare
     assert mask(ready(job, not_pid=spare)) == "6"
+
+
+def on_shared_gpus(start, folder, trainer):
+    """The groups have the GPUs 4 and 3, and GPU 2 is free."""
+    groups = [(f"trainer-{n}", "worker", trainer) for n in (0, 1)]
+    standbys = [waiting(folder, f"standby-{n}") for n in (0, 1)]
+    return start([ROLLOUT, *groups, *standbys], gpus=list("01234"), warm_trainers=True)
+
+
+def gpu_of(pid):
+    return psutil.Process(pid).environ()["CUDA_VISIBLE_DEVICES"]
+
+
+def test_a_warm_trainer_waits_on_its_groups_gpus_and_follows_it(start, tmp_path):
+    job = on_shared_gpus(start, tmp_path, FOREVER)
+    others, own = ready(job), ready(job, "standby-1")
+    assert (gpu_of(others), gpu_of(own)) == ("4", "3")
+    kill(job.wait_for(Kind.SPAWN, "trainer-1"))
+    second = job.wait_for(Kind.SPAWN, "trainer-1", n=2)
+    assert (second.phase, second.data["pid"]) == ("promoted", own)
+
+    # Two failures make the GPU suspect, so a new process tries another.
+    left_behind = ready(job, "standby-1", not_pid=own)
+    kill(second)
+    third = job.wait_for(Kind.SPAWN, "trainer-1", n=3)
+    assert third.phase is None and gpu_of(third.data["pid"]) == "2"
+    assert gpu_of(ready(job, "standby-1", not_pid=left_behind)) == "2"
+    assert [e.phase for e in job.events(Kind.EXIT, "standby-1")] == ["stopped"]
+    assert ready(job) == others

@@ -6,5 +6,7 @@ from torchtitan_rl_ft.serving.engines.launch import EngineCommand, SGLangCommand
 from torchtitan_rl_ft.supervisor.launchers.local import LocalPlace
 
 
-def prepared(commands: SGLangCommands, slot: int = 0, nodes: int = 1) -> EngineCommand:
-    return asyncio.run(commands.prepare(slot, [LocalPlace() for _ in range(nodes)]))
+def prepared(
+    commands: SGLangCommands, slot: int = 0, nodes: int = 1, ahead: bool = False
+) -> EngineCommand:
+    return asyncio.run(commands.prepare(slot, [LocalPlace() for _ in range(nodes)], ahead=ahead))

@@ -42,6 +42,7 @@ HARNESS = textwrap.dedent(
     used = lambda gpu: (folder.path / f"busy-{gpu.id}").exists() << 40
     devices.memory_in_use = lambda: [GpuUse(gpu, used(gpu)) for gpu in gpus]
     sections.recovery.standby = job.get("standby", "none")
+    sections.recovery.warm_trainers = job.get("warm_trainers", False)
 
     def ask(reason, timeout_s):
         (folder.path / "asked").write_text(reason)

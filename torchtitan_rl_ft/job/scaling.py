@@ -35,7 +35,7 @@ from torchtitan_rl_ft.config.planning.job_plan import JobPlan
 from torchtitan_rl_ft.config.planning.role_types import RoleKind
 from torchtitan_rl_ft.config.reproducible import is_reproducible
 from torchtitan_rl_ft.config.resolve import Resolved
-from torchtitan_rl_ft.job.setup import trainer_spec
+from torchtitan_rl_ft.job.setup import standby_spec, trainer_spec
 from torchtitan_rl_ft.journal.messages import LeaveRequest
 from torchtitan_rl_ft.serving.engines.scaling import DRAIN_WAIT_S
 from torchtitan_rl_ft.supervisor.autoscaling import keep_requested
@@ -189,9 +189,12 @@ class Scaler:
         }
         free = (n for n in itertools.count() if n not in used)
         for _ in range(len(groups), count):
-            spec = trainer_spec(self._job.sections, self._job.run_folder, next(free))
+            arguments = self._job.sections, self._job.run_folder, next(free)
+            spec = trainer_spec(*arguments)
             self._devices.add(spec.name)
             ev.emit(self._supervisor.add(spec), ev.Scale, phase="added", count=count)
+            if self._plan.warm_trainers:
+                self._supervisor.add(standby_spec(*arguments))
 
     async def _leave_draining_nodes(self) -> None:
         """A group leaves at a step boundary and a standby at once. Both start again elsewhere."""
@@ -214,6 +217,13 @@ class Scaler:
         while not role.gone.is_set():
             await self._ask_to_leave(role, "removed by torchtitan scale")
             await wait_up_to(role.gone.wait(), ASK_AGAIN_S)
+        while (standby := role.end_standby()) is not None:
+            standby.leaving = True
+            standby.policy.retry_now()
+            await wait_up_to(standby.gone.wait(), ASK_AGAIN_S)
+            if standby.gone.is_set():
+                standby.unpark("removed")
+                del self._supervisor.job.roles[standby.name]
         del self._supervisor.job.roles[role.name]
         self._devices.remove(role.name)
         role.unpark("removed")

@@ -284,6 +284,12 @@ def trainer_spec(sections: Sections, folder: RunFolder, replica_id: int) -> Role
     return _spec(plan, plan.trainers, replica_id, folder)
 
 
+def standby_spec(sections: Sections, folder: RunFolder, replica_id: int) -> RoleSpec:
+    """The standby on the GPUs of a replica group that `torchtitan scale` adds."""
+    plan = JobPlan.of(sections)
+    return _spec(plan, plan.sets_of("standby")[0], replica_id, folder)
+
+
 def _spec(plan: JobPlan, roles: RoleSet, number: int, folder: RunFolder) -> RoleSpec:
     name, kind, threads = roles.name(number), roles.type.kind, roles.type.threads
     assert kind is not None
@@ -294,7 +300,8 @@ def _spec(plan: JobPlan, roles: RoleSet, number: int, folder: RunFolder) -> Role
         command += ["--fault_tolerance.replica_id", str(number)]
     env = thread_env(plan, threads) if threads else {}
     if roles.standby:  # without devices, it cannot build its model yet
-        env[STANDBY_ENV] = f"{name}:{'built' if roles.ranks else 'imported'}"
+        stage = "built" if roles.ranks else "warm" if plan.warm_trainers else "imported"
+        env[STANDBY_ENV] = f"{name}:{stage}"
     end_mark = folder.ended if kind is RoleKind.DRIVER else None
     return RoleSpec(name, kind, tuple(command), env=env, end_mark=end_mark)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from torchtitan_rl_ft.base.host.gpus import IDLE_BYTES, Gpu, memory_in_use, only
 from torchtitan_rl_ft.config.planning.job_plan import JobPlan
+from torchtitan_rl_ft.supervisor.role_spec import replica_id
 
 
 class TrainerDevices:
@@ -16,6 +17,7 @@ class TrainerDevices:
         self._held = {name: plan.gpus[name] for name in names if name in plan.gpus}
         self._blocks = [*self._held.values(), *plan.room]
         self._colocated = plan.colocated
+        self._shared_by_standbys = plan.warm_trainers > 0
         self.engines_added = False
         """Engines may be starting on the free GPUs."""
 
@@ -24,13 +26,23 @@ class TrainerDevices:
         """The GPUs that further groups would get. Added engines may be using them."""
         return [block for block in self._blocks if block not in self._held.values()]
 
+    def standby_of(self, group: str) -> str | None:
+        """The name of the standby that waits on the group's own GPUs, if the job has such."""
+        return f"standby-{replica_id(group)}" if self._shared_by_standbys else None
+
+    def holder(self, role: str) -> str:
+        """The role itself, or for such a standby its group."""
+        shares = self._shared_by_standbys and role.startswith("standby-")
+        return f"trainer-{replica_id(role)}" if shares else role
+
     def of(self, role: str) -> list[str]:
         """The ids of the role's GPUs."""
-        return [gpu.id for gpu in self._held.get(role, ())]
+        return [gpu.id for gpu in self._held.get(self.holder(role), ())]
 
     def env(self, role: str) -> dict[str, str]:
         """Hides all GPUs but the role's own. Other roles than trainers see every GPU."""
-        return only(self._held[role]) if role in self._held else {}
+        own = self._held.get(self.holder(role))
+        return only(own) if own else {}
 
     def left_to_engines(self, more_groups: int) -> list[int]:
         """The positions of the GPUs that no trainer would hold after adding `more_groups`."""

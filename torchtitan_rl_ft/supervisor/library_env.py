@@ -7,6 +7,7 @@ import time
 from collections.abc import Mapping
 
 from torchtitan_rl_ft.base.host.gpus import ON_GPUS_ENV
+from torchtitan_rl_ft.base.host.network import ADDRESS_ENV
 from torchtitan_rl_ft.base.run_folder import RUN_ENV
 from torchtitan_rl_ft.config.errors import ConfigError
 
@@ -98,5 +99,5 @@ def read_at_import(env: Mapping[str, str]) -> dict[str, str]:
 
 def of_fork_server(env: Mapping[str, str]) -> dict[str, str]:
     """The part of a trainer's `env` that stays the same for all starts in one place."""
-    kept = (RUN_ENV, ON_GPUS_ENV, "CUDA_VISIBLE_DEVICES")
+    kept = (RUN_ENV, ON_GPUS_ENV, ADDRESS_ENV, "CUDA_VISIBLE_DEVICES")
     return read_at_import(env) | {key: env[key] for key in kept if key in env}

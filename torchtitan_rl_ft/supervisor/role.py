@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import signal
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -162,6 +163,8 @@ class Role(SupervisedProcess):
         """When it last failed, and the job's outcome if that failure ends the job."""
         self.leaving = False
         """Removed by `torchtitan scale`, so it is not restarted."""
+        self.displaced = False
+        """A standby that was killed because its group has left their GPUs."""
         self.gone = asyncio.Event()
         """Set once it has ended and will not be restarted."""
 
@@ -220,7 +223,11 @@ class Role(SupervisedProcess):
         """Take over a standby's process and places instead of restarting a trainer group."""
         if self.kind is not RoleKind.WORKER or not self.wanted or self._steps_to_save():
             return False
-        if (promoted := await self._job.standbys.promote(self.name, self.last_failure)) is None:
+        own = self._job.devices.standby_of(self.name)
+        if own and self._must_move:
+            return False
+        promoted = await self._job.standbys.promote(self.name, self.last_failure, own)
+        if promoted is None:
             return False
         self.start_number, standby = promoted
         former = self._job.roles[standby.name]
@@ -228,7 +235,8 @@ class Role(SupervisedProcess):
         self._job.devices.promote(standby.name, self.name)
         gpus = dict(enumerate(self._job.devices.gpus))
         self._borrowed_gpus = [gpus[n].id for n in standby.borrowed if n in gpus]
-        self._failures_on_gpus = 0
+        if not own:
+            self._failures_on_gpus = 0
         self.attach(standby.process)
         self.spawned("promoted")
         return True
@@ -243,20 +251,37 @@ class Role(SupervisedProcess):
             if self._job.graceful is not None and self._job.graceful.asked:
                 return None
         self._borrowed_gpus = []
-        if self.gpus and (self._failures_on_gpus >= FAILURES_TO_MOVE or self.stuck_on(self.gpus)):
+        if self._must_move:
             await self._move_to_idle_gpus()
             if not self.wanted:  # the driver may have taken long to answer
                 return None
         return await super().start()
 
+    @property
+    def _must_move(self) -> bool:
+        """Whether its GPUs are suspect."""
+        failed = self._failures_on_gpus >= FAILURES_TO_MOVE
+        return bool(self.gpus and (failed or self.stuck_on(self.gpus)))
+
+    def end_standby(self) -> Role | None:
+        """Kill the standby on this group's GPUs, if it has one, and return its role."""
+        standby = self._job.roles.get(self._job.devices.standby_of(self.name) or "")
+        if standby is not None and standby.process is not None:
+            standby.displaced = True
+            standby.process.signal(signal.SIGKILL)
+        return standby
+
     async def _move_to_idle_gpus(self) -> None:
         devices, old = self._job.devices, self.gpus
+        if devices.holder(self.name) != self.name:  # it follows its group
+            return
         idle = await asyncio.to_thread(devices.idle)
         self._looked_s = time.monotonic()  # after the query, which a failed driver draws out
         for block in idle:
             if block in devices.free and not self.stuck_on([gpu.id for gpu in block]):
                 devices.move(self.name, block)
                 self._failures_on_gpus = 0
+                self.end_standby()
                 ev.emit(self, ev.Warn, cause=f"moves from {named(old)} to {named(self.gpus)}")
                 return
 
@@ -391,6 +416,9 @@ class Role(SupervisedProcess):
 
     def _judge(self, process: Process, returncode: int | None) -> ExitVerdict:
         job, ending = self._job, not self.wanted
+        displaced, self.displaced = self.displaced, False
+        if displaced and not ending:
+            return ExitVerdict(Action.MOVE, "its group has moved")
         asked_to = returncode == ExitCode.REQUEUE or self.kind is RoleKind.STANDBY
         if not ending and self.on_draining_node and asked_to:
             return ExitVerdict(Action.MOVE, "its node is being drained")

@@ -89,13 +89,16 @@ class Standbys:
         if self._up.get(standby.name) is standby:  # and not its successor
             del self._up[standby.name]
 
-    async def promote(self, group: str, cause: str) -> tuple[int, Standby] | None:
-        """Turn a standby into `group`. Returns the group's new start number and the standby, or
-        None if the group must restart instead."""
+    async def promote(
+        self, group: str, cause: str, only: str | None = None
+    ) -> tuple[int, Standby] | None:
+        """Turn a standby into `group`; if given, the one named `only`. Returns the group's new
+        start number and the standby, or None if the group must restart instead."""
         noticed = time.monotonic()
-        standby = choose(self._up.values(), self._ready)
+        eligible = [s for s in self._up.values() if only in (None, s.name)]
+        standby = choose(eligible, self._ready)
         if standby is None:
-            if waiting := sorted(s.name for s in self._up.values() if not s.taken):
+            if waiting := sorted(s.name for s in eligible if not s.taken):
                 cause = f"{', '.join(waiting)} not ready: restarting {group}"
                 ev.emit(self._events, ev.Warn, cause=cause, subject=group)
             return None

@@ -18,7 +18,9 @@ import traceback
 from collections.abc import Callable
 
 from torchtitan_rl_ft.base.exit_codes import SECOND_OPINION, ExitCode, MemoryExit
-from torchtitan_rl_ft.base.host import hangup
+from torchtitan_rl_ft.base.host import hangup, kernel_caches
+from torchtitan_rl_ft.base.host.gpus import expects_gpus
+from torchtitan_rl_ft.base.host.network import ADDRESS_ENV
 from torchtitan_rl_ft.base.liveness import clock
 from torchtitan_rl_ft.base.run_folder import RUN_ENV, RunFolder, is_supervised, job_inputs
 from torchtitan_rl_ft.base.storage import output
@@ -34,6 +36,8 @@ def import_libraries(*more: str) -> None:
     already happened."""
     # Huge pages for large host tensors, which are otherwise faulted in 4 kB at a time each step.
     os.environ.setdefault("THP_MEM_ALLOC_ENABLE", "1")
+    if expects_gpus():
+        os.environ.update(kernel_caches.variables(on_cluster=ADDRESS_ENV in os.environ))
     # Imports create no garbage, yet the collector would take a quarter of their time.
     gc.disable()
     from torchtitan_rl_ft.models.platform import torchtitan_cpu, triton_exit
@@ -54,7 +58,7 @@ def main() -> int:
     import_libraries()
     import torchtitan.train
 
-    from torchtitan_rl_ft.models.platform import loopback, torchtitan_cpu
+    from torchtitan_rl_ft.models.platform import compiling, loopback, torchtitan_cpu
     from torchtitan_rl_ft.trainer import errors
     from torchtitan_rl_ft.trainer.process import standby
 
@@ -66,6 +70,9 @@ def main() -> int:
     try:
         standby.wait_for_promotion(standby.IMPORTED)
         torchtitan_cpu.refuse_fallback()  # an in-process restart would not bring CUDA back
+        if standby.waits_at(standby.WARM) and not torchtitan_cpu.needed():
+            compiling.rehearse(int(os.environ["LOCAL_RANK"]))
+        standby.wait_for_promotion(standby.WARM)
         _train(loopback.process_groups()(torchtitan.train.main))
     except (errors.RunNotUp, ModelConfigError, FileNotFoundError) as e:
         print(f"torchtitan: trainer cannot start: {e}", file=sys.stderr)

@@ -24,6 +24,7 @@ from torchtitan_rl_ft.base.events import types as ev
 from torchtitan_rl_ft.base.exit_codes import ExitCode
 from torchtitan_rl_ft.base.liveness import progress, pulse
 from torchtitan_rl_ft.base.liveness.phase_limits import request_limit_s
+from torchtitan_rl_ft.base.run_folder import start_count
 from torchtitan_rl_ft.config.derived.lora import (
     keeps_base_as_reference,
     trainer_lora,
@@ -284,6 +285,13 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
             compiling.prepare_for_gpus(deterministic=config.debug.deterministic)
         random_state = RandomState(self.link.rank, self.device)
         before = random_state.state_dict()
+        logger.info("Warm-up begins")
+        if on_gpu and start_count() == 1 and not standby.is_standby():
+            replica_id = config.fault_tolerance.replica_id
+            parts = ", ".join(["attention", *config.compile.components * config.compile.enable])
+            cause = f"trainer-{replica_id} compiles the kernels that the cache lacks: {parts}"
+            events = identity.event_sink(self.run_folder, replica_id)
+            ev.emit(events, ev.Note, phase="compiling", cause=cause)
 
         def passes() -> None:
             for row in warm_up_rows(self.batcher, longest):
@@ -300,6 +308,7 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
             contextlib.suppress(preemption.Preempted),  # during a wait; the loop will notice it
         ):
             until_it_fits(passes)
+        logger.info("Warm-up ends")
         phase.enter("starting")
         random_state.load_state_dict(before)
         self.discard()

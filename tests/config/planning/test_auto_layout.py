@@ -364,3 +364,43 @@ def test_a_judge_does_not_inherit_the_planned_tensor_parallelism(tmp_path):
 def test_one_gpu_has_no_room_for_a_judge(tmp_path):
     text = choose("0.6B", 1, 80, with_judge(tmp_path)).text
     assert "frozen group cannot share a GPU" in text and "on 2 such GPUs" in text
+
+
+WARM = ("recovery.warm_engines", "recovery.warm_trainers")
+
+
+def warmth(chosen):
+    return tuple(chosen.job.get(key) for key in WARM)
+
+
+@pytest.mark.parametrize(("model", "count"), [("0.6B", 1), ("1.7B", 1), ("8B", 8)])
+def test_warm_replacements_change_no_other_choice(model, count):
+    warm = choose(model, count, 139, *LOAD, host_gb=1024)
+    cold = choose(model, count, 139, *LOAD, *(f"--{key}=false" for key in WARM), host_gb=1024)
+    assert (warmth(warm), warmth(cold)) == ((True, True), (False, False))
+    assert {k for k in warm.job.origins if warm.job.get(k) != cold.job.get(k)} == set(WARM)
+    plan = JobPlan.of(warm.job.sections)
+    assert plan.count("standby") == plan.trainers.count and plan.devices_needed == count
+
+
+def test_a_job_does_without_warm_replacements_where_memory_is_short():
+    assert warmth(choose("0.6B", 1, 24, *LOAD, host_gb=1024)) == (False, False)
+    by_host = [warmth(choose("0.6B", 1, 139, host_gb=gb)) for gb in range(20, 44)]
+    assert by_host[0] == (False, False) and by_host[-1] == (True, True)
+    assert (True, False) in by_host
+
+
+def test_a_resume_decides_on_warm_replacements_anew():
+    earlier = choose("0.6B", 1, 139, *LOAD).job
+    assert warmth(choose("0.6B", 1, 24, earlier=earlier)) == (False, False)
+
+
+@pytest.mark.parametrize(
+    "keys",
+    [
+        ("--recovery.standby=spare",),
+        ("--recovery.inprocess_restart=true", "--fault_tolerance.ranks_per_group=2"),
+    ],
+)
+def test_no_warm_trainer_takes_the_place_of_what_the_user_has_chosen(keys):
+    assert warmth(choose("0.6B", 8, 139, *keys)) == (True, False)

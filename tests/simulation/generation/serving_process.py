@@ -67,7 +67,7 @@ class ModelledIncarnation(Incarnation):
 class Serving(ServingService):
     def __init__(self, world):
         commands = SimpleNamespace(
-            on_cpu=True, seeded=lambda group: True, model_path=lambda group: world.model
+            on_cpu=True, warm=False, seeded=lambda group: True, model_path=lambda group: world.model
         )
         super().__init__(world.config.rollout, RunFolder(world.folder), world, commands, None)
         self.world, self.incarnations, self.published = world, {}, {}

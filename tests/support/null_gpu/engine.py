@@ -42,6 +42,7 @@ from torchtitan_rl_ft.models.platform import sglang_server
 from torchtitan_rl_ft.serving.engines import environment
 from torchtitan_rl_ft.serving.engines.client import MEMORY, EngineClient, EngineRefused
 from torchtitan_rl_ft.serving.engines.errors import ENGINE_ERRORS
+from torchtitan_rl_ft.serving.engines.gate import Gate
 from torchtitan_rl_ft.serving.engines.image_files import ImageFiles
 from torchtitan_rl_ft.serving.engines.launch import SGLangCommands
 from torchtitan_rl_ft.weights.engine_parameters import engine_parameters, known_family
@@ -72,6 +73,7 @@ class EngineTrace:
     cache_tokens: int = 0
     phases: dict[str, Phase] = field(default_factory=dict)
     log: str = ""
+    log_at_gate: str = ""
 
     @property
     def peak(self):
@@ -84,15 +86,17 @@ class EngineTrace:
         return self.phases["released"].used if "released" in self.phases else None
 
 
-def trace_engines(texts, workers=1):
-    """The trace of each case. A GPU below 60 GiB is an Ada card, and a larger one a Hopper."""
+def trace_engines(texts, workers=1, ahead=False):
+    """The trace of each case. A GPU below 60 GiB is an Ada card, and a larger one a Hopper. With
+    `ahead`, the engines wait at a gate first."""
     with tempfile.TemporaryDirectory() as folder, ThreadPoolExecutor(workers) as threads:
-        engines = [_Engine(text, Path(folder, str(i))) for i, text in enumerate(texts)]
+        engines = [_Engine(text, Path(folder, str(i)), ahead) for i, text in enumerate(texts)]
         return list(threads.map(_Engine.trace, engines))
 
 
 class _Engine:
-    def __init__(self, text, folder):
+    def __init__(self, text, folder, ahead):
+        self.ahead = ahead
         job, gpu_bytes = Case(text).job(folder), Case(text).gpu_bytes
         self.rollout = rollout = job.sections.rollout
         self.model, self.log = model_folder(job), folder / "engine.log"
@@ -126,7 +130,7 @@ class _Engine:
             patch.dict(os.environ, self._host()),
             patch.object(environment, "compiler_problem", lambda _: None),  # it builds no kernel
         ):
-            self.command = prepared(commands)
+            self.command = prepared(commands, ahead=ahead)
 
     def _host(self):
         size, tests = self.found.gpu_bytes, Path(__file__).parents[2]
@@ -146,10 +150,16 @@ class _Engine:
     def trace(self):
         (argv,), (env,) = self.command.nodes, self.command.envs
         argv = [engine_server.__name__ if x == sglang_server.__name__ else x for x in argv]
+        gate = Gate(self.command.scratch[""])
+        runner = asyncio.Runner()
+        runner.run(gate.listen())
         with self.log.open("w") as log:
             server = subprocess.Popen(argv, env=env, stdout=log, stderr=log, process_group=0)
         try:
-            asyncio.run(asyncio.wait_for(self._drive(server), LIMIT_S))
+            if self.ahead:
+                runner.run(asyncio.wait_for(self._wait_at(gate, server), LIMIT_S))
+            gate.open()
+            runner.run(asyncio.wait_for(self._drive(server), LIMIT_S))
         except (*ENGINE_ERRORS, aiohttp.ClientError, OSError) as e:
             where = f"{self.found.text}, after {self.found.phases}"
             raise AssertionError(f"{where}: {e!r}\n{self.log.read_text()[-6000:]}") from None
@@ -157,9 +167,18 @@ class _Engine:
             with contextlib.suppress(ProcessLookupError):
                 os.killpg(server.pid, signal.SIGKILL)
             server.wait()
+            runner.close()
             shutil.rmtree(self.command.scratch[""], ignore_errors=True)
         self.found.log = self.log.read_text()
         return self.found
+
+    async def _wait_at(self, gate, server):
+        while not gate.reached.is_set():
+            if server.poll() is not None:
+                raise OSError(f"exit code {server.returncode}")
+            await asyncio.sleep(0.2)
+        await asyncio.sleep(2)  # an engine that did not wait would show in its log
+        self.found.log_at_gate = self.log.read_text()
 
     async def _drive(self, server):
         async with aiohttp.ClientSession() as self.http:

@@ -221,7 +221,8 @@ class Warn(TypedEvent, frozen=True):
 
 
 class Note(TypedEvent, frozen=True):
-    """A line for the console, such as a link. Phase, about a part: set_aside, back."""
+    """A line for the console, such as a link. Phase, about a part: set_aside, back, warm
+    (its replacement is), compiling."""
 
 
 class Chaos(TypedEvent, frozen=True):

@@ -19,6 +19,7 @@ from torchtitan_rl_ft.config.planning.engine_options import (
 )
 from torchtitan_rl_ft.config.planning.footprint import GPU_PROCESS, Memory
 from torchtitan_rl_ft.config.planning.model_sizes import image_tokens
+from torchtitan_rl_ft.config.planning.warm_memory import waiting_bytes
 from torchtitan_rl_ft.config.reproducible import is_reproducible
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.sections import EngineGroup
@@ -116,14 +117,15 @@ def engine(job: Resolved, group: EngineGroup, model: ModelSize, *, on_gpu: bool)
         each = {"process": CPU_ENGINE_PROCESS, "weights": weights, "KV cache": int(cache)} | image
         return EngineMemory(host={name: ranks * n for name, n in each.items()}, options=options)
     host = {"processes": (1 + ranks) * GPU_PROCESS}
-    if options.resident:
+    if options.resident:  # the trainer's estimate has the warm replacements
         return EngineMemory({"weights": weights} | _resident(options, model), host, options=options)
     device = {"weights": weights, "KV cache": options.token_bytes * rollout.longest_sample} | image
     if options.state_bytes:
         device["recurrent states"] = options.states_per_request(0) * options.state_bytes
     if rollout.takes_turns and group.role == "frozen":
         host["offloaded weights"] = ranks * weights
-    return EngineMemory(device | {"runtime": GPU_CONTEXT + GPU_WORKSPACE}, host, options=options)
+    runtime = GPU_CONTEXT + GPU_WORKSPACE + waiting_bytes(job.sections, group)
+    return EngineMemory(device | {"runtime": runtime}, host, options=options)
 
 
 def _resident(options: EngineOptions, model: ModelSize) -> dict[str, int]:

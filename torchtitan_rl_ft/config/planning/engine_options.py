@@ -323,14 +323,26 @@ class EngineOptions:
         buffers = self.buffers(gpu_bytes)
         if not (buffers and self._is_sized(gpu_bytes)):
             return self._usual_fraction(gpu_bytes)
-        slots = int(self.running_requests(gpu_bytes))
-        reserve = self.allowance(gpu_bytes) + buffers.peak(
+        reserve = self._needed_reserve(gpu_bytes, buffers)
+        return max(0.1, math.floor(1000 * (1 - reserve / (gpu_bytes - GPU_CONTEXT))) / 1000)
+
+    def spare_bytes(self, gpu_bytes: int) -> float:
+        """What the engine leaves free on its GPU, even under its heaviest load."""
+        if (buffers := self.buffers(gpu_bytes)) is None:
+            return 0
+        reserve = (1 - self.static_fraction(gpu_bytes)) * (gpu_bytes - GPU_CONTEXT)
+        return reserve - self._needed_reserve(gpu_bytes, buffers)
+
+    def _needed_reserve(self, gpu_bytes: int, buffers: EngineBuffers) -> int:
+        sent = REQUEST_STEP * math.ceil(self._load / REQUEST_STEP)
+        limit = self.running_requests(gpu_bytes)
+        slots = int(limit) if limit < math.inf else sent
+        return self.allowance(gpu_bytes) + buffers.peak(
             slots=slots,
-            requests=min(slots, REQUEST_STEP * math.ceil(self._load / REQUEST_STEP)),
+            requests=min(slots, sent),
             chunk=self.prefill_chunk(gpu_bytes),
             prefill_graphs=not self.releases_graphs,
         )
-        return max(0.1, math.floor(1000 * (1 - reserve / (gpu_bytes - GPU_CONTEXT))) / 1000)
 
     def cache_bytes(self, gpu_bytes: int, weight_bytes: int) -> float:
         """The room for the KV cache and the recurrent states."""

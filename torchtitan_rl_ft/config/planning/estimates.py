@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from torchtitan_rl_ft.base.host.gpus import Gpu
 from torchtitan_rl_ft.config.derived.frozen_models import frozen_preview
 from torchtitan_rl_ft.config.derived.groups import takes_versions
-from torchtitan_rl_ft.config.planning import engine_memory, memory
+from torchtitan_rl_ft.config.planning import engine_memory, memory, warm_memory
 from torchtitan_rl_ft.config.planning.host_copies import CopyUses
 from torchtitan_rl_ft.config.planning.job_plan import Host, JobPlan, RoleSet
 from torchtitan_rl_ft.config.planning.memory import Memory
@@ -85,6 +85,10 @@ def loads(
         ranks = sum(load.devices for load in own if load.name in plan.trainers.names)
         if model and ranks:
             own += _optional_copies(job, ranks * memory.state_copy(job, model), host, own)
+        # After the copies, which must not give way to them.
+        if model and on_gpu and (waiting := warm_memory.host_bytes(plan)):
+            note = "the rows above include their CUDA contexts"
+            own.append(Load("warm replacements", Memory(host={"processes": waiting}), note=note))
         yield host, own
 
 

@@ -162,6 +162,11 @@ class JobPlan:
         return [roles for roles in self.engines if roles.group and takes_versions(roles.group)]
 
     @property
+    def warm_trainers(self) -> int:
+        """The number of standbys that wait on the GPUs of the replica group with their number."""
+        return self.count("standby") * self.sections.recovery.warm_trainers
+
+    @property
     def publishes(self) -> bool:
         """Whether trainers send versions to engines."""
         return self.trains and self.generates

@@ -21,6 +21,7 @@ from torchtitan_rl_ft.config.planning.footprint import GPU_PROCESS, Memory
 from torchtitan_rl_ft.config.planning.host_copies import CopyUses
 from torchtitan_rl_ft.config.planning.passes import GAPS, Passes
 from torchtitan_rl_ft.config.planning.trainer_options import stored_dtype
+from torchtitan_rl_ft.config.planning.warm_memory import waiting_bytes
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.models.size import ModelSize
 
@@ -72,7 +73,7 @@ def trainer_rank(job: Resolved, model: ModelSize, *, on_gpu: bool) -> Memory:
     rotary = models * model.layers * model.rotary_bytes * job.get("training.seq_len")
     tensors = state | {"buffers": SMALL_BUFFERS + rotary + passes.fsdp_buffers(models)} | peak
     tensors[GAPS] = tensors.get(GAPS, 0) + int(SMALL_GAPS * sum(tensors.values()))
-    runtime, beside = GPU_CONTEXT + GPU_WORKSPACE, 0
+    runtime, beside = GPU_CONTEXT + GPU_WORKSPACE + waiting_bytes(job.sections), 0
     if rollout.placement == "colocated":
         engines = (engine(job, group, model, on_gpu=True) for group in engine_groups(rollout))
         if rollout.offload:

@@ -63,6 +63,8 @@ def _standbys(sections: Sections) -> int:
     recovery = sections.recovery
     if recovery.standby == "spare":
         return recovery.standby_groups
+    if recovery.warm_trainers:
+        return sections.fault_tolerance.replica_groups
     # On Ray a process cannot change its devices, so the group itself starts on an engine's.
     return recovery.standby == "from_rollout" and not sections.cluster.on_ray
 

@@ -137,6 +137,19 @@ class RecoverySection:
     standby_groups: Annotated[PositiveInt, Refused(unless("recovery.standby", "spare"))] = 1
     """Number of standby groups, with standby = "spare"."""
 
+    # Warm replacements ------------------------------------------------------------------
+    warm_trainers: Annotated[
+        bool, Refused(when("cluster.launcher", "ray")), Refused(unless("recovery.standby", "none"))
+    ] = False
+    """Keep a standby for each replica group on the group's own GPUs, with its imports, CUDA context
+    and compiler ready. job.layout = "auto" turns it on where the memory is free
+    (docs/reference/faults.md#warm-replacements)."""
+
+    warm_engines: Annotated[bool, Refused(when("cluster.launcher", "ray"))] = False
+    """Start the replacement of each engine ahead of time, up to the loading of its model.
+    job.layout = "auto" turns it on where the memory is free. A kept serving session keeps the
+    value that it began with."""
+
     # Early exit -------------------------------------------------------------------------
     exit_signal_handler: Annotated[bool, _without_saves(False)] = True
     """On SIGTERM, give up the current step, save the last one and exit with code 75, which asks the

@@ -110,6 +110,7 @@ def main(resolved: Resolved) -> int:
         folder,
         on_cpu=not on_gpus,
         forked=sections.recovery.fork_server,
+        warm=sections.recovery.warm_engines,
         load=peak_load(resolved),
         needs_prefix_cache=needs_prefix_cache(resolved),
         reproducible=is_reproducible(resolved),

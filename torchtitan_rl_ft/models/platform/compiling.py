@@ -83,6 +83,25 @@ def never_unfused() -> AbstractContextManager[Any]:
     )
 
 
+def rehearse(gpu: int) -> None:
+    """Create the CUDA context of a GPU, and compile and run a tiny attention on it. A process's
+    first compilation also imports the compiler, hashes its sources and starts Triton's driver. On
+    the null GPU, loading a trainer's cached attention then took 0.8 CPU seconds instead of 2.0.
+
+    It draws no random numbers, and leaves cuBLAS alone, which reads its settings on first use. No
+    later call can reuse the compiled function, so the trainer gets the same kernels as without.
+    """
+    from torch.nn.attention.flex_attention import flex_attention
+
+    def attend(x: torch.Tensor) -> Any:
+        return flex_attention(x, x, x)
+
+    torch.cuda.set_device(gpu)
+    x = torch.zeros(1, 1, 128, 64, dtype=torch.bfloat16, device="cuda", requires_grad=True)
+    torch.compile(attend)(x).sum().backward()
+    torch.cuda.synchronize()
+
+
 def finished_stages() -> int:
     """A count that grows while the compiler advances. Any thread may read it."""
     return sum(map(len, list(torch._dynamo.utils.compilation_time_metrics.values())))

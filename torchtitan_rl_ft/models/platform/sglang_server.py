@@ -24,6 +24,7 @@ if __package__:
     from torchtitan_rl_ft.models.platform import (
         sglang_buffers,
         sglang_checksums,
+        sglang_gate,
         sglang_invariance,
         sglang_keys,
         sglang_nixl,
@@ -39,6 +40,7 @@ if __package__:
 else:  # run by path, by an interpreter that may lack this package
     import sglang_buffers  # type: ignore[import-not-found]
     import sglang_checksums  # type: ignore[import-not-found]
+    import sglang_gate  # type: ignore[import-not-found]
     import sglang_invariance  # type: ignore[import-not-found]
     import sglang_keys  # type: ignore[import-not-found]
     import sglang_nixl  # type: ignore[import-not-found]
@@ -65,6 +67,7 @@ LOAD_WAIT = timedelta(days=7)
 def serve(argv: Sequence[str]) -> None:
     """Run one server until it is stopped."""
     admin_key, api_key = os.environ.pop(ADMIN_KEY_ENV, ""), os.environ.pop(API_KEY_ENV, "")
+    sglang_gate.end_with_owner()
     begin_fast_imports()
     from sglang.launch_server import run_server
     from sglang.srt.plugins import load_plugins
@@ -88,6 +91,7 @@ def serve(argv: Sequence[str]) -> None:
         sglang_pulse.add_pulses()
         add_images()
         correct_gemma4()
+        sglang_gate.hold_scheduler()  # for schedulers that are forked
         end_fast_imports()
         run_server(args)
     finally:
@@ -196,6 +200,7 @@ elif __name__ == "__mp_main__":  # a scheduler that SGLang spawned
     sglang_pulse.add_pulses()
     compile_checksums_at_start()  # it wraps the pulse, which must not see that as a stall
     wait_for_slow_ranks()
+    sglang_gate.hold_scheduler()
     sglang_buffers.load_from_pinned_buffers()
     sglang_checksums.hash_parameters_together()
     end_fast_imports()

@@ -18,6 +18,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from torchtitan_rl_ft.base.host import kernel_caches
 from torchtitan_rl_ft.base.host.brief_command import run_briefly
 from torchtitan_rl_ft.base.host.gpus import visible_gpus
 from torchtitan_rl_ft.base.host.network import interface_of
@@ -66,13 +67,18 @@ class EngineHost:
 
 
 async def hosts_of(
-    places: Sequence[Place], folder: RunFolder, slot: int, python: str, takes_turns: bool = False
+    places: Sequence[Place],
+    folder: RunFolder,
+    slot: int | None,
+    python: str,
+    takes_turns: bool = False,
 ) -> dict[str, EngineHost]:
-    """Prepare the host of each place, and return them by node. Raises OSError."""
+    """Prepare the host of each place, and return them by node. Without a `slot`, the scratch folder
+    is a temporary one. Raises OSError."""
     hosts = {}
     for node, place in {place.node: place for place in places}.items():
         # The run folder of a cluster is shared storage, which is no place for sockets.
-        scratch = None if node else folder.path / "serving" / f"engine-{slot}"
+        scratch = None if node or slot is None else folder.path / "serving" / f"engine-{slot}"
         hosts[node] = await place.call(prepare_host, place.address, scratch, python, takes_turns)
     return hosts
 
@@ -84,6 +90,8 @@ def prepare_host(address: str, scratch: Path | None, python: str, takes_turns: b
     variables = _variables(address, python, takes_turns)
     scratch = make_scratch(scratch)
     variables["TMPDIR"] = str(scratch)
+    if visible_gpus():
+        variables |= kernel_caches.variables(on_cluster=address != HOST)
     gpu_bytes = min((gpu.memory_bytes or 0 for gpu in visible_gpus()), default=0)
     nccl_interface = os.environ.get("NCCL_SOCKET_IFNAME", "")
     return EngineHost(variables, scratch, _interface(address), PROGRAMS, gpu_bytes, nccl_interface)

@@ -17,6 +17,7 @@ from torchtitan_rl_ft.base.concurrency.repeats import Once
 from torchtitan_rl_ft.base.events import types as ev
 from torchtitan_rl_ft.base.host.stop_signal import wait_if_terminated
 from torchtitan_rl_ft.base.liveness import clock
+from torchtitan_rl_ft.serving.engines import workers
 from torchtitan_rl_ft.serving.engines.client import EngineRefused, EngineUnreachable
 from torchtitan_rl_ft.serving.engines.context_length import small_cache
 from torchtitan_rl_ft.serving.engines.drain import preempt
@@ -106,6 +107,7 @@ class Incarnation(EngineLife):
         )
         self._worker: WorkerGone | None = None
         self._observed_s = -math.inf
+        self._compiled: set[str] = set()
         self._address_warning = Once()
         self._unit = shared.unit(engine.plan)
 
@@ -279,9 +281,21 @@ class Incarnation(EngineLife):
             if clock.now() - self._observed_s >= OBSERVE_S:
                 self._observed_s = clock.now()
                 await self.engine.process.observe()
+                await self._report_compiling()
             if await condition():
                 return
             await asyncio.sleep(READY_POLL_S)
+
+    async def _report_compiling(self) -> None:
+        """Say once of each library of kernels that the engine compiles it."""
+        engine, main = self.engine, self.engine.process.main
+        if self._shared.commands.on_cpu:
+            return
+        for name in sorted(await main.place.call(workers.builds, main.id) - self._compiled):
+            self._compiled.add(name)
+            cause = f"{engine.name} compiles {name}, which later starts find in the cache"
+            events = self._shared.events
+            ev.emit(events, ev.Note, phase="compiling", cause=cause, subject=engine.name)
 
     async def _owns_address(self) -> bool:
         """Return whether this engine answers at its address. Warn once if another process answers

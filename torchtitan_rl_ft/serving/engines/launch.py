@@ -39,6 +39,7 @@ from torchtitan_rl_ft.models.hf_config import ModelConfigError, read_hf_config
 from torchtitan_rl_ft.models.platform import (
     sglang_cpu,
     sglang_fork_server,
+    sglang_gate,
     sglang_nixl,
     sglang_server,
     sglang_stages,
@@ -87,9 +88,19 @@ class EngineCommands(Protocol):
 
     on_cpu: bool
     reproducible: bool
+    warm: bool
+    """Whether each slot keeps its next engine started (`recovery.warm_engines`)."""
 
-    async def prepare(self, slot: int, places: Sequence[Place]) -> EngineCommand:
-        """Raises OSError."""
+    async def prepare(
+        self, slot: int, places: Sequence[Place], *, ahead: bool = False
+    ) -> EngineCommand:
+        """An engine that starts `ahead` of time, on this host, waits at a gate in its scratch
+        folder. Raises OSError."""
+        ...
+
+    def use_ahead(self, slot: int) -> tuple[bool, str]:
+        """The slot needs an engine now. Returns whether the one that was prepared ahead has the
+        settings that `prepare` would give it, and that call's warning."""
         ...
 
     def adapt(self, slot: int, shortage: Shortage, tries: int) -> tuple[bool, str]:
@@ -135,6 +146,7 @@ class SGLangCommands:
         *,
         on_cpu: bool,
         forked: bool = False,
+        warm: bool = False,
         load: int = 0,
         needs_prefix_cache: bool = False,
         reproducible: bool = False,
@@ -143,10 +155,12 @@ class SGLangCommands:
         `needs_prefix_cache` describe the job's requests (config/planning/concurrency.py)."""
         self._rollout, self._model_path, self._folder = rollout, model_path, folder
         self.on_cpu, self.reproducible, self._load = on_cpu, reproducible, load
+        self.warm = warm
         self._needs_prefix_cache = needs_prefix_cache
         self._forked = forked and on_cpu and not rollout.engine_python
         self._fractions: dict[tuple[str, int], StaticFraction] = {}  # by group and size of GPU
         self._started: dict[int, _Start] = {}  # by slot
+        self._ahead: dict[int, tuple[StaticFraction, float]] = {}  # by slot
         self._short: set[int] = set()  # slots that ran out of memory, and have not started since
         self._sglang = versions.installed("sglang") or ""
 
@@ -170,7 +184,9 @@ class SGLangCommands:
             return []
         return list(range(plan.first_device, plan.first_device + plan.ranks))
 
-    async def prepare(self, slot: int, places: Sequence[Place]) -> EngineCommand:
+    async def prepare(
+        self, slot: int, places: Sequence[Place], *, ahead: bool = False
+    ) -> EngineCommand:
         plan, first = slot_plan(self._rollout, slot), places[0]
         torch_port, nodes_port, bootstrap, *ports = await first.free_ports(3 + len(places))
         shared = [f"--nccl-port={torch_port}"]
@@ -185,8 +201,9 @@ class SGLangCommands:
             self._rollout, self._fixed(plan.group), model, frozen=frozen
         )
         shared += wider + _cache_arguments(model)
-        takes_turns = self._rollout.takes_turns
-        hosts = await hosts_of(places, self._folder, slot, self._rollout.engine_python, takes_turns)
+        python, takes_turns = self._rollout.engine_python, self._rollout.takes_turns
+        # The slot's own scratch folder may be in use by its present engine.
+        hosts = await hosts_of(places, self._folder, None if ahead else slot, python, takes_turns)
         gpu_bytes = 0 if self.on_cpu else min(host.gpu_bytes for host in hosts.values())
         if not self.on_cpu:
             derived = self._options(plan.group)
@@ -198,9 +215,11 @@ class SGLangCommands:
         if (fraction := self._fractions.get(key := (plan.group.name, gpu_bytes))) is None:
             fraction = self._fractions[key] = self._fraction(plan.group, gpu_bytes)
             warning = fraction.recall()
-        if slot not in self._short:
-            warning = fraction.try_configured() or warning
-        self._started[slot] = _Start(fraction, fraction.value, clock.now())
+        if ahead:
+            self._ahead[slot] = fraction, fraction.value
+            variables[sglang_gate.FOLDER_ENV] = str(hosts[first.node].scratch)
+        else:
+            warning = self._begin(slot, fraction) or warning
         if fraction.value != fraction.configured:  # after the user's, so that it wins
             shared += self._options(plan.group).for_fraction(fraction.value)
         if len(hosts) > 1:
@@ -225,6 +244,17 @@ class SGLangCommands:
         return EngineCommand(
             tuple(nodes), tuple(envs), url, scratch, bootstrap_port, preload, warning
         )
+
+    def use_ahead(self, slot: int) -> tuple[bool, str]:
+        fraction, value = self._ahead.pop(slot)
+        warning = self._begin(slot, fraction)
+        return fraction.value == value, warning
+
+    def _begin(self, slot: int, fraction: StaticFraction) -> str:
+        """Settle the fraction of the engine that the slot gets now. Returns a warning, or ""."""
+        warning = "" if slot in self._short else fraction.try_configured()
+        self._started[slot] = _Start(fraction, fraction.value, clock.now())
+        return warning
 
     def adapt(self, slot: int, shortage: Shortage, tries: int) -> tuple[bool, str]:
         self._short.add(slot)

@@ -17,6 +17,7 @@ from torchtitan_rl_ft.base.host.process import describe
 from torchtitan_rl_ft.base.run_folder import ProcessId
 from torchtitan_rl_ft.models.platform.sglang_server import ADMIN_KEY_ENV, API_KEY_ENV
 from torchtitan_rl_ft.serving.engines import workers
+from torchtitan_rl_ft.serving.engines.gate import Gate
 from torchtitan_rl_ft.serving.engines.launch import EngineCommand
 from torchtitan_rl_ft.serving.engines.records import EngineRecord, ProcessRecord, remove_files
 from torchtitan_rl_ft.serving.engines.workers import WorkerGone
@@ -54,6 +55,9 @@ class EngineProcess:
 
     survivors: Sequence[ProcessId] = ()
     """The processes that `end` could not kill."""
+
+    gate: Gate | None = None
+    """Where an engine that was started ahead of time waits for `resume`."""
 
     @classmethod
     async def start(
@@ -124,6 +128,8 @@ class EngineProcess:
     def resume(self) -> None:
         for server in self.processes:
             server.resume()
+        if self.gate is not None:
+            self.gate.open()
 
     @property
     def main(self) -> Process:
@@ -213,6 +219,8 @@ class EngineProcess:
         place is not waited for: it cleans up when it answers again."""
         await self.observe()
         survivors = await asyncio.gather(*(p.end(timeout_s) for p in self.processes))
+        if self.gate is not None:
+            self.gate.close()
         for node, place in {place.node: place for place in self.places}.items():
             with contextlib.suppress(PlaceLost):
                 await place.call(remove_files, self.scratch.get(node), self.shared_memory[node])

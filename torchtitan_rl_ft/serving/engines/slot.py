@@ -20,6 +20,7 @@ from torchtitan_rl_ft.serving.engines.engine import Engine, Incident
 from torchtitan_rl_ft.serving.engines.groups import SlotPlan
 from torchtitan_rl_ft.serving.engines.incarnation import Incarnation
 from torchtitan_rl_ft.serving.engines.lent_slots import LentSlot
+from torchtitan_rl_ft.serving.engines.next_engine import NextEngine
 from torchtitan_rl_ft.serving.engines.process import EngineProcess
 from torchtitan_rl_ft.serving.engines.records import EngineRecord, MemoryState, remove_files
 from torchtitan_rl_ft.serving.engines.roles import EngineRole, RefillGate, SlotView
@@ -63,7 +64,8 @@ class Slot(SupervisedProcess):
         self.lent: LentSlot | None = None
         """Set while a trainer has the slot's devices. No engine starts meanwhile."""
         self._incarnation: Incarnation | None = None
-        self._forking = False  # the start waits for a fork server
+        self._forking = False  # the start waits for a fork server, or for an engine's imports
+        self._next = NextEngine(plan.slot, self.needs, shared)
         self._refused = False  # the last engine rejected its command line
         self._excused = False  # the last engine has left a draining node, or its death is excused
         self._served = False  # an engine that has ended did, or one was adopted
@@ -206,9 +208,26 @@ class Slot(SupervisedProcess):
             self.attach(engine.process.main)
             self._shared.launching.discard(self.index)
             self.adopting = False
-        await self.run()
+        try:
+            await self.run()
+        finally:
+            await self._next.discard()
+
+    @property
+    def _is_local(self) -> bool:
+        return isinstance(self.launcher, LocalLauncher) and self.plan.external_url is None
+
+    @property
+    def _imports_ahead(self) -> bool:
+        """Whether an engine does its imports before its turn, while a trainer builds or trains. A
+        fork of a CPU's fork server has them already."""
+        if not (self._is_local and self._shared.rollout.takes_turns):
+            return False
+        return self._shared.commands.warm or not self._shared.commands.on_cpu
 
     async def wait_for_start(self) -> bool:
+        if self._imports_ahead and self.wanted and not self.stuck_on(self.gpus):
+            self._next.start(announce=False)
         return await self._holding_devices(self._until_due)
 
     async def _holding_devices(self, wait: Callable[[], Coroutine[Any, Any, bool]]) -> bool:
@@ -236,6 +255,8 @@ class Slot(SupervisedProcess):
         shared = self._shared
         refused, self._refused = self._refused, False
         excused, self._excused = self._excused, False
+        if self.lent is not None:
+            await self._next.discard()
         await shared.changes.wait_until(lambda: self.lent is None, math.inf)
         if (lost := self._lost) is not None and not (refused or self.policy.parked):
             await shared.changes.wait_until(lambda: shared.may_start(lost), math.inf)
@@ -245,7 +266,10 @@ class Slot(SupervisedProcess):
             await self.back_off(Retry(0.0))
         elif self.lent is None:
             why = "refused its command line (rollout.engine_args)"
-            await self.back_off(self.policy.give_up(why) if refused else self.next_retry())
+            retry = self.policy.give_up(why) if refused else self.next_retry()
+            if retry.parked:  # a failed GPU can be reset only without any context
+                await self._next.discard()
+            await self.back_off(retry)
         await self._until_memory_is_back()
         return not self.leaving and (self.lent is None or await self._until_due())
 
@@ -255,7 +279,7 @@ class Slot(SupervisedProcess):
 
     @property
     def gpus(self) -> Sequence[str]:
-        if not isinstance(self.launcher, LocalLauncher) or self.plan.external_url is not None:
+        if not self._is_local:
             return ()
         positions = self._shared.commands.devices(self.index)
         ids = dict(enumerate(gpu.id for gpu in visible_gpus())) if positions else {}
@@ -266,6 +290,11 @@ class Slot(SupervisedProcess):
         self._park(f"{self.name} {cause}", cause, ROOM_RETRY_S)
 
     async def launch(self, log: Path) -> Process:
+        self._forking = True
+        try:
+            await self._next.wait_until_warm()
+        finally:
+            self._forking = False
         while self._shared.memory_lent:
             await self._holding_devices(self._until_memory_is_back)
         if not self.places:
@@ -275,6 +304,8 @@ class Slot(SupervisedProcess):
 
     async def _launch(self, log: Path) -> Process:
         shared = self._shared
+        if self.wanted and (warm := await self._next.take(self.start_number)):
+            return self._begin(warm).process.main
         command = await shared.commands.prepare(self.index, self.places)
         if command.warning:
             ev.emit(self, ev.Warn, cause=command.warning)
@@ -303,6 +334,7 @@ class Slot(SupervisedProcess):
         finally:  # also when serving ends, so that the next job keeps off these GPUs
             if survivors := engine.process.survivors:
                 self.host_failed = True
+                await self._next.discard()
                 await self.fence(survivors)
         self._refused = engine.process.returncode == ExitCode.CONFIG and not self.was_ready
         self._excused = (engine.evicted or engine.incident.excused) and not engine.convicted
@@ -373,6 +405,8 @@ class Slot(SupervisedProcess):
             lambda: engine.version is not None or engine.state is EngineState.STANDBY, math.inf
         )
         self.unpark()
+        if self._is_local and self._shared.commands.warm:
+            self._next.start(announce=True)
         if self.role is EngineRole.QUARANTINED:
             self.assign(EngineRole.STANDBY)
         self._shared.changes.notify()

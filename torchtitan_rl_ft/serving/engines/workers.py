@@ -3,7 +3,10 @@ server's host."""
 
 from __future__ import annotations
 
+import contextlib
+import os
 from dataclasses import dataclass
+from pathlib import Path
 
 from torchtitan_rl_ft.base.host import footprint, process
 from torchtitan_rl_ft.base.run_folder import ProcessId
@@ -30,6 +33,21 @@ class WorkerGone:
 def titles(server: ProcessId) -> dict[ProcessId, str]:
     """The first word of the title of each living descendant."""
     return {p: process.command_line(p.pid).partition(" ")[0] for p in process.descendants(server)}
+
+
+def builds(server: ProcessId) -> set[str]:
+    """The libraries of kernels that its descendants are compiling."""
+    found = set()
+    for each, title in titles(server).items():
+        if os.path.basename(title) == "ninja":
+            with contextlib.suppress(OSError):  # it has just ended
+                found.add(_library(Path(os.readlink(f"/proc/{each.pid}/cwd"))))
+    return found
+
+
+def _library(folder: Path) -> str:
+    """SGLang builds in LIBRARY/KEY/.staging-ID, and FlashInfer in LIBRARY."""
+    return folder.parent.parent.name if folder.name.startswith(".staging-") else folder.name
 
 
 async def exit_of(server: ProcessId, worker: ProcessId, title: str) -> WorkerGone | None:

@@ -12,6 +12,7 @@ from torchtitan_rl_ft.config.planning.engine_options import GPU_CONTEXT
 from torchtitan_rl_ft.config.planning.job_plan import JobPlan
 from torchtitan_rl_ft.config.planning.memory import trainer_rank
 from torchtitan_rl_ft.config.planning.model_sizes import policy_size
+from torchtitan_rl_ft.config.planning.warm_memory import waiting_bytes
 from torchtitan_rl_ft.config.resolve import Resolved
 
 
@@ -23,5 +24,6 @@ def leave_room_for_engine(job: Resolved, device: torch.device) -> None:
         return
     _, total = torch.cuda.mem_get_info(device)
     own = total - trainer_rank(job, model, on_gpu=True).beside - GPU_CONTEXT
+    own -= waiting_bytes(job.sections)
     if own > 0:  # otherwise the start has warned that the job does not fit
         torch.cuda.set_per_process_memory_fraction(own / total, device)

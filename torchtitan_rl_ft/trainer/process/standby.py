@@ -1,8 +1,9 @@
 """A standby trainer: a process that waits until the supervisor promotes it to replace a group.
 
-It waits at one of two stages: IMPORTED (only libraries are loaded) or BUILT (model, optimizer and
-the process group of its ranks exist). Rank 0 receives the promotion over HTTP. The other ranks wait
-on a store, because a collective would time out.
+It waits at one of three stages: IMPORTED (only libraries are loaded), WARM (it also has a CUDA
+context and a compiler that has run) or BUILT (model, optimizer and the process group of its ranks
+exist). Rank 0 receives the promotion over HTTP. The other ranks wait on a store, because a
+collective would time out.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ from torchtitan_rl_ft.trainer.process import heartbeat
 
 logger = logging.getLogger(__name__)
 
-BUILT, IMPORTED = "built", "imported"
+BUILT, WARM, IMPORTED = "built", "warm", "imported"
 FOREVER = timedelta(days=3650)
 
 
@@ -52,14 +53,18 @@ def is_standby() -> bool:
     return STANDBY_ENV in os.environ
 
 
+def waits_at(stage: str) -> bool:
+    return os.environ.get(STANDBY_ENV, "").endswith(f":{stage}")
+
+
 def wait_for_promotion(stage: str) -> Promotion | None:
     """Wait for a promotion, then take on the environment of the replaced group.
 
     Returns None at once unless this process is a standby that waits at this stage.
     """
-    name, _, waits_at = os.environ.get(STANDBY_ENV, "").partition(":")
-    if not name or waits_at != stage:
+    if not waits_at(stage):
         return None
+    name = os.environ[STANDBY_ENV].partition(":")[0]
     run = RunFolder(os.environ[RUN_ENV])
     phase = heartbeat.begin(run.phases)
     phase.enter("standby")

@@ -18,6 +18,8 @@ from torchtitan_rl_ft.base.events.types import (
     Install,
     MemorySnapshot,
     Restore,
+    TypedEvent,
+    Warn,
 )
 from torchtitan_rl_ft.base.exit_codes import ExitCode
 from torchtitan_rl_ft.base.host.gpus import visible_gpus
@@ -26,10 +28,13 @@ from torchtitan_rl_ft.cli.commands.smoke.job import SmokeJob, SmokeJobFailed
 from torchtitan_rl_ft.cli.commands.smoke.layout import SmokeLayout
 from torchtitan_rl_ft.cli.commands.smoke.models import make_model
 from torchtitan_rl_ft.config.loading.command_line import Override
+from torchtitan_rl_ft.config.planning.job_plan import JobPlan
+from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.job.preflight.findings import Finding
 from torchtitan_rl_ft.journal.audit import audit
 from torchtitan_rl_ft.models.architecture import expert_index
 from torchtitan_rl_ft.models.hf_config import ModelConfigError
+from torchtitan_rl_ft.reports.warmth import still_cold
 
 FIRST_STEPS = 5
 RESUMED_STEPS = 2
@@ -221,6 +226,17 @@ def _largest(job: SmokeJob, metric: str) -> float:
 
 
 def _kill(job: SmokeJob, target: str) -> float:
-    """Returns the time of the kill."""
+    """Wait for the target's warm replacement, if the job keeps one, so that the kill tests it.
+    Returns the time of the kill."""
+    plan = JobPlan.of(Resolved.read(job.run.path).sections)
+    awaited = target.replace("trainer", "standby")
+
+    def is_warm() -> bool:
+        failures = [*job.crashes(), *(e for e in job.events(Warn) if e.phase == "warm")]
+        if failed := [e for e in failures if e.subject == awaited]:
+            raise SmokeJobFailed(f"the replacement of {target} has failed: {failed[0].cause}")
+        return awaited not in still_cold(plan, job.events(TypedEvent))
+
+    job.wait(is_warm, f"the warm replacement of {target}")
     job.command("chaos", str(job.run.path), f"kill {target}")
     return job.events(Chaos)[-1].mono_s

@@ -28,6 +28,7 @@ from torchtitan_rl_ft.config.resolve import Resolved
 PLACEMENT, ENGINES, ARGUMENTS = "rollout.placement", "rollout.engines", "rollout.engine_args"
 GROUPS, RANKS = "fault_tolerance.replica_groups", "fault_tolerance.ranks_per_group"
 MICRO_BATCH, OFFLOAD = "training.local_batch_size", "rollout.offload"
+WARM_ENGINES, WARM_TRAINERS = "recovery.warm_engines", "recovery.warm_trainers"
 SIZE_KEYS = (PLACEMENT, ENGINES, GROUPS, RANKS, MICRO_BATCH, CONTEXT_DEGREE)
 KEYS = (PLACEMENT, ENGINES, GROUPS, RANKS, CONTEXT_DEGREE, ARGUMENTS, EXPERT_DEGREE)
 
@@ -106,6 +107,7 @@ def default_layout(job: Resolved) -> Resolved:
         job = assign(job, {"fault_tolerance.enable": True})
     first = {PLACEMENT: "separate", ARGUMENTS: arguments(job, 1)}
     first |= dict.fromkeys((EXPERT_DEGREE, CONTEXT_DEGREE, MICRO_BATCH), 1) | BEFORE_SPEED
+    first |= {WARM_ENGINES: False, WARM_TRAINERS: False}
     job = job.with_layout({key: value for key, value in first.items() if is_planned(job, key)})
     plan, rollout = JobPlan.of(job.sections), job.sections.rollout
     ranks = max(1, _fewest_ranks(job) if job.is_free(RANKS) else job.get(RANKS))

@@ -11,7 +11,8 @@ The goals, in order of priority:
 7. Have an engine to spare, then as few groups as 2 allows, and then separate GPUs for each side.
 
 If there is none, it looks for a layout that barely fits (`Search.tight`), and then for one that
-nearly does (`Search.nearest`). speed.py spends the memory that the chosen layout leaves.
+nearly does (`Search.nearest`). speed.py spends the memory that the chosen layout leaves, and
+warm.py what is left after that.
 """
 
 from __future__ import annotations
@@ -39,6 +40,7 @@ from torchtitan_rl_ft.config.planning.layout.choices import (
     is_open,
 )
 from torchtitan_rl_ft.config.planning.layout.speed import Speed, batch_parts
+from torchtitan_rl_ft.config.planning.layout.warm import with_warm_replacements
 from torchtitan_rl_ft.config.planning.memory import GIB
 from torchtitan_rl_ft.config.planning.step_time import step_time
 from torchtitan_rl_ft.config.resolve import Resolved
@@ -127,7 +129,7 @@ class Search:
             if (plan := self._place(chosen.plan)) is None:
                 continue
             if self._fits_hosts(chosen.job, plan):
-                return self._fastest(chosen)
+                return self._warmed(self._fastest(chosen))
             placeable.append(chosen)
         if placeable:
             return self._fastest(placeable[0])
@@ -261,6 +263,16 @@ class Search:
         if (speed := self._speed(chosen.plan)) is None:
             return chosen.job
         return speed.fastest(chosen.job, engines_may_stay=OFFLOAD not in self.fixed)
+
+    def _warmed(self, job: Resolved) -> Resolved:
+        if job.sections.cluster.on_ray or not (self.model and self.gpu_bytes):
+            return job
+
+        def fits_host(warm: Resolved) -> bool:
+            plan = self._place(JobPlan.of(warm.sections))
+            return plan is not None and self._fits_hosts(warm, plan)
+
+        return with_warm_replacements(job, self.model, self.gpu_bytes, fits_host)
 
 
 def _preferred(candidates: Sequence[Candidate]) -> Candidate:
