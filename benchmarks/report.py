@@ -139,6 +139,16 @@ def store(path: Path, result: dict[str, Any]) -> None:
     path.write_text(json.dumps(result | {"provenance": provenance.of_this_run()}, indent=1) + "\n")
 
 
+def stored_parts(out: Path | None) -> dict[str, Any]:
+    """The parts that earlier runs have added to a result file. Raises ValueError."""
+    if out is None or not out.exists():
+        return {}
+    try:
+        return json.loads(out.read_bytes())["figures"]["parts"]
+    except (ValueError, KeyError, TypeError):
+        raise ValueError(f"--out {out} holds no result of this benchmark: name another") from None
+
+
 def finish(
     benchmark: str,
     figures: dict[str, Any],

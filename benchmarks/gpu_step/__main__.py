@@ -32,19 +32,16 @@ from __future__ import annotations
 
 import argparse
 import contextlib
-import json
 import os
 import sys
 import tempfile
 from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import Any
 
 from benchmarks import report
 from benchmarks.common import provenance
 from benchmarks.gpu_step import figures, loads, our_side, plain_side
 from benchmarks.gpu_step.figures import LIGER, OURS, PLAIN, SIDES, Part
-from benchmarks.versus_trl import install
 
 from torchtitan_rl_ft.base.host import gpus
 
@@ -66,7 +63,7 @@ def main() -> int:
     if args.folder and (used := [name for name in names if (args.folder / name).exists()]):
         parser.error(f"{args.folder / used[0]} exists: name a new --folder")
     try:
-        parts = _stored_parts(args.out)
+        parts = report.stored_parts(args.out)
         libraries = plain_side.libraries() if PLAIN in sides else None
     except ValueError as e:
         parser.error(str(e))
@@ -100,18 +97,8 @@ def _parser() -> argparse.ArgumentParser:
     add("--set", nargs="+", action="extend", default=[], metavar="KEY=VALUE", help="our job's keys")
     add("--sglang", action="append", default=[], help="for plain SGLang: --sglang=--OPTION=VALUE")
     add("--folder", type=Path, help="keep each load's run folder and logs here")
-    models = install.default_folder({"random": "qwen3"})
-    add("--models", type=Path, default=models, help="where the random models are kept (13 GB)")
+    add("--models", type=Path, default=loads.MODELS, help="keeps the random models (13 GB)")
     return parser
-
-
-def _stored_parts(out: Path | None) -> dict[str, Any]:
-    if out is None or not out.exists():
-        return {}
-    try:
-        return json.loads(out.read_bytes())["figures"]["parts"]
-    except (ValueError, KeyError, TypeError):
-        raise ValueError(f"--out {out} holds no result of this benchmark: name another") from None
 
 
 def _measure(

@@ -10,11 +10,14 @@ from pathlib import Path
 from typing import NamedTuple
 
 from benchmarks import ROOT
+from benchmarks.versus_trl import install
 
 from examples.make_destinations import CITIES
 
 PRETRAINED = "HuggingFaceTB/SmolLM2-135M-Instruct"
 """The random models have its tokenizer too."""
+
+MODELS = install.default_folder({"random": "qwen3"})
 
 LEARNING_RATE = 1e-6
 

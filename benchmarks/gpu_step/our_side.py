@@ -49,7 +49,7 @@ def measure(task: loads.Task, warm_up: int, keys: Sequence[str]) -> Part:
     """Run `warm_up` steps and the timed ones. `keys` are further ones, as SECTION.KEY=VALUE."""
     folder, last = Path(task.folder, "ours"), warm_up + task.steps
     # The job has a step more than it runs, because its last may differ from the others.
-    with TimedJob(folder / "run", str(_write_job(task, folder, last + 1))) as job:
+    with TimedJob(folder / "run", str(write_job(task, folder, last + 1))) as job:
         watch, started_s = Watch(job, STALL_S), time.monotonic()
         job.start(*(f"--{key}" for key in keys))
         try:
@@ -72,7 +72,7 @@ def measure(task: loads.Task, warm_up: int, keys: Sequence[str]) -> Part:
     return part | {"keys": list(keys), "start_and_warm_up_s": first_s}
 
 
-def _write_job(task: loads.Task, folder: Path, steps: int) -> Path:
+def write_job(task: loads.Task, folder: Path, steps: int) -> Path:
     """Write the job's file and its data."""
     load = task.load
     folder.mkdir(parents=True)

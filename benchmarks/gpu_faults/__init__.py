@@ -1,0 +1,1 @@
+"""The time that each common fault adds to a job on one GPU."""
