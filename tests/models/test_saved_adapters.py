@@ -23,6 +23,7 @@ from torchtitan_rl_ft.job.resuming import require_same_model
 from torchtitan_rl_ft.job.setup import prepare_model
 from torchtitan_rl_ft.journal.checkpoints import MARKER
 from torchtitan_rl_ft.models.conversion import Conversion
+from torchtitan_rl_ft.models.files import TOKENIZER_PATTERNS
 from torchtitan_rl_ft.models.peft import ADAPTER_WEIGHTS, stored_keys
 from torchtitan_rl_ft.task.data.chat_template import ChatTemplate
 from torchtitan_rl_ft.task.data.codec import Codec
@@ -105,6 +106,14 @@ def test_the_adapters_template_end_token_and_added_tokens_are_used(tmp_path, bas
 def test_the_base_supplies_a_template_that_the_adapter_lacks(tmp_path, base):
     adapter = tuned_adapter(base, tmp_path / "adapter", chat_template=None)
     assert our_prompt(model_folder(started(base, adapter))) == their_prompt(base)
+
+
+def test_an_exported_adapter_has_the_bases_tokenizer(tmp_path, base):
+    adapter = tuned_adapter(base, tmp_path / "adapter")
+    for pattern in TOKENIZER_PATTERNS:
+        for file in adapter.glob(pattern):
+            file.unlink()
+    assert their_prompt(exports(base, adapter)[1]) == their_prompt(base)
 
 
 def test_equal_files_need_no_copy_and_no_message(tmp_path, base):

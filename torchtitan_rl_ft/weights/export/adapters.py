@@ -54,8 +54,7 @@ def write_adapter_files(
     adapter = Weights(specs, adapter.data)  # all keys change alike, so they keep their order
     as_trained = AsTrained.of(job)
     max_pixels = as_trained.max_pixels
-    if recorded.own_tokenizer or job.sections.data.chat_template or max_pixels:
-        copy_metadata(metadata_folder(job), folder, TOKENIZER_PATTERNS)
+    copy_metadata(metadata_folder(job), folder, TOKENIZER_PATTERNS)
     if as_trained.stop_ids or as_trained.stop_strings or (folder / GENERATION_FILE).exists():
         write_json(folder / GENERATION_FILE, as_trained.generation_config(metadata_folder(job)))
     if max_pixels:
