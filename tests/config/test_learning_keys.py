@@ -178,6 +178,7 @@ EFFECTS = {
     "data.encoding": Effect(starts, "cp1252", inputs={"data.path": "western.jsonl"}),
     "data.guess_text": Effect(starts, True, inputs={"data.path": "western.jsonl"}),
     "data.lenient": Effect(starts, True, inputs={"data.path": "sets/a/*"}),
+    "data.hold_out_by_row": Effect(samples, True, inputs=GAME | {"data.eval_fraction": 0.3}),
     "data.same_question": Effect(starts, "prompt", inputs=INSTRUCTED),
     "data.skip_bad_rows": Effect(starts, True, inputs={"data.path": "bad.jsonl"}),
     "data.max_row_bytes": Effect(starts, 80),

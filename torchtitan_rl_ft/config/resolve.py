@@ -21,7 +21,7 @@ from torchtitan_rl_ft.config.derived import decay, mirror
 from torchtitan_rl_ft.config.derived.homes import Home, former_homes, is_new_copy, on_its_own
 from torchtitan_rl_ft.config.derived.start_state import StartOptions, holds_run
 from torchtitan_rl_ft.config.errors import ConfigError
-from torchtitan_rl_ft.config.loading import limit_order
+from torchtitan_rl_ft.config.loading import limit_order, set_values
 from torchtitan_rl_ft.config.loading.automatic import (
     CPU_DTYPE,
     PRECISION,
@@ -41,6 +41,7 @@ from torchtitan_rl_ft.config.schema.keys import Section, load_schema
 from torchtitan_rl_ft.config.schema.titan_markers import ROW_MULTIPLE
 from torchtitan_rl_ft.config.schema.value_types import WrongValue
 from torchtitan_rl_ft.config.sections import Sections
+from torchtitan_rl_ft.config.sections.data import CODE_KEYS, ENVIRONMENT_KEYS, LIMIT_KEYS
 from torchtitan_rl_ft.models.hf_config import ModelConfigError, read_hf_config
 from torchtitan_rl_ft.models.served_model import context_length
 
@@ -176,6 +177,19 @@ class Resolved:
     def where(self, path: str) -> str:
         """`section.key = value (origin)`, for messages."""
         return f"{path} = {self.get(path)!r} ({self.origins[path]})"
+
+    def of_set(self, name: str) -> Resolved:
+        """The same job with the values of `Sections.of_set`, for that set's episodes and checks."""
+        table = next((each for each in self.sections.data.sets if each.name == name), None)
+        if table is None or not table.own((*ENVIRONMENT_KEYS, *LIMIT_KEYS)):
+            return self
+        draft, own = self._draft(), self.sections.of_set(name)
+        for key in (*CODE_KEYS, "options") if table.own(CODE_KEYS) else ():
+            draft.put(f"environment.{key}", getattr(own.environment, key), DEFAULT)
+        for section, keys in (("environment", ENVIRONMENT_KEYS), ("rollout", LIMIT_KEYS)):
+            for key, value in table.own(keys).items():
+                draft.put(f"{section}.{key}", value, self.origins["data.sets"])
+        return draft.job()
 
     def with_overrides(self, overrides: Sequence[Override]) -> Resolved:
         """The same job with values from the command line on top."""
@@ -416,6 +430,16 @@ class _Draft:
         origin = Origin(source_of(cases))
         rules = {p: rule for p, rule in defaults_in(cases).items() if _is_plain(self.origins[p])}
         constant = {p: r.value for p, r in rules.items() if not isinstance(r.value, Computed)}
+        tables = self.get("data.sets")
+        if "rl.reward" in rules:
+            of_tools = defaults_in([Case.DATA])["rl.reward"].value
+            set_values.put_default_rewards(tables, [] if self.get("rl.teacher") else of_tools)
+        for path, tokens in set_values.largest_limits(tables).items():
+            if tokens > self.token_limits(constant).get(path, self.get(path)):
+                if rules.pop(path, None) is None:
+                    set_values.keep_limit(tables, path, self.get(path))
+                constant.pop(path, None)
+                self.put(path, tokens, Origin(Source.CHOSEN, "the largest of data.sets"))
         if Case.OWN_TASK in cases:
             constant |= self.token_limits(constant)
         for path, value in constant.items():

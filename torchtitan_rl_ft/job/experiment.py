@@ -28,6 +28,7 @@ from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.markers import (
     DATA_PATH,
     NODE_FOLDER,
+    OPERATIONAL,
     PLUGIN,
     SELECTS_PROMPTS,
     SHAPES_REWARD,
@@ -37,6 +38,7 @@ from torchtitan_rl_ft.config.origins import Source
 from torchtitan_rl_ft.config.registry import OWN_MODULE
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.schema.keys import Key, load_schema
+from torchtitan_rl_ft.config.sections.data import CODE_KEYS
 from torchtitan_rl_ft.job import user_code
 from torchtitan_rl_ft.task.plugins import loading
 from torchtitan_rl_ft.task.plugins.sources import Sources, written_mark
@@ -160,6 +162,10 @@ class Experiment(msgspec.Struct):
         for table in job.sections.data.sets if path == "data.sets" else ():
             reward = [*map(_without_folder, reward_specs(table.reward)), table.reward_weights]
             self.values[f"rl.reward.the reward of the set {table.name}"] = [_digest(reward)]
+            code = [*_code_of_set(table.own(CODE_KEYS)).items(), table.options]
+            if HIDDEN not in str(code):
+                name = f"environment.factory.the environment of the set {table.name}"
+                self.values[name] = [_digest(code)]
 
     def _add_code(self, path: str, specs: list[PluginSpec], code: Sources) -> None:
         keys = [spec.key for spec in specs if not loading.is_built_in(spec)]
@@ -282,7 +288,13 @@ def _of_set(table: dict[str, Any], is_recognized: bool) -> dict[str, Any]:
     kept = {
         k: v for k, v in table.items() if not is_recognized or DATA_PATH not in keys.keys[k].markers
     }
+    kept = {k: v for k, v in kept.items() if OPERATIONAL not in keys.keys[k].markers}
+    kept |= _code_of_set(table)
     return kept | {"reward": [*map(_without_folder, reward_specs(table.get("reward", "")))]}
+
+
+def _code_of_set(table: dict[str, Any]) -> dict[str, list[str]]:
+    return {k: [*map(_without_folder, reward_specs(table[k]))] for k in CODE_KEYS if table.get(k)}
 
 
 def _without_folder(text: str) -> str:

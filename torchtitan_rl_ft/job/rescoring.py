@@ -198,7 +198,8 @@ def _stored_groups(job: Resolved, step: int, codec: Codec) -> Iterator[_Group]:
         for group_id, prompt, meta in groups:
             scores = {name: s for name, s in meta.get("scores", {}).items() if None not in s}
             responses = [Response(**fields) for fields in meta.get("responses", ())]
-            if scores and not job.sections.environment.key:
+            data_set = Prompt.from_json(prompt).data_set
+            if scores and not job.sections.of_set(data_set).environment.key:
                 for n, row in enumerate(np.flatnonzero(ids == group_id)):
                     tokens, start = arrays["tokens"][offsets[row] : offsets[row + 1]], lengths[row]
                     reply, before = tokens[start:].tolist(), tokens[:start].tolist()

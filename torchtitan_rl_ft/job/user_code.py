@@ -16,6 +16,7 @@ from torchtitan_rl_ft.config.loading.file_paths import marked_values
 from torchtitan_rl_ft.config.markers import PLUGIN, SHAPES_REWARD
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.schema.keys import load_schema
+from torchtitan_rl_ft.config.sections.data import CODE_KEYS
 from torchtitan_rl_ft.task.plugins import history, kept_code, objects, script_mark
 from torchtitan_rl_ft.task.plugins.sources import Sources, written_mark
 
@@ -23,11 +24,11 @@ LOOK_EVERY_S = 30.0
 
 
 def plugins(job: Resolved) -> dict[str, list[PluginSpec]]:
-    """The valid specs of each key that names a plug-in. Those of `data.sets` are rewards, and count
-    for `rl.reward`."""
-    named = job.sections.environment.plugins  # these keys also have other forms
+    """The valid specs of each key that names a plug-in. Those of `data.sets` count for the key
+    that they replace."""
+    named = job.sections.environment_plugins  # these keys also have other forms
     for path, key, table in marked_values(job.values, PLUGIN):
-        if key.section != "environment":
+        if key.section != "environment" and not (path == "data.sets" and key.name in CODE_KEYS):
             owner = "rl.reward" if path == "data.sets" else path
             named += [(owner, text) for text in reward_specs(table[key.name])]
     found: dict[str, list[PluginSpec]] = {}
@@ -45,10 +46,11 @@ def specs(job: Resolved, without: Collection[str] = ()) -> list[PluginSpec]:
 def with_libraries(job: Resolved) -> dict[str, list[PluginSpec]]:
     """`plugins`, and the module that an environment's library imports for it."""
     found = plugins(job)
-    library, name = split_library(job.sections.environment.factory)
-    if library == "verifiers":
-        module = PluginSpec(name.rpartition("/")[2].replace("-", "_"), "", {})
-        found.setdefault("environment.factory", []).append(module)
+    for factory in dict.fromkeys(each.factory for each in job.sections.environments.values()):
+        library, name = split_library(factory)
+        if library == "verifiers":
+            module = PluginSpec(name.rpartition("/")[2].replace("-", "_"), "", {})
+            found.setdefault("environment.factory", []).append(module)
     return found
 
 

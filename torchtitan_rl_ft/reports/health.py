@@ -81,8 +81,8 @@ class HealthLimits:
     def of(cls, resolved: Resolved) -> HealthLimits:
         recovery = resolved.sections.recovery
         stall_s = max(recovery.batch_wait_timeout_s, recovery.phase_timeout_s)
-        if (environment := resolved.sections.environment).key:  # a turn leaves no event
-            stall_s += environment.max_turns * environment.timeout_s
+        environments = resolved.sections.environments.values()  # a turn leaves no event
+        stall_s += max((each.max_turns * each.timeout_s for each in environments), default=0.0)
         return cls(resolved.sections.rollout.engine_start_timeout_s + stall_s, stall_s)
 
 

@@ -37,6 +37,7 @@ from torchtitan_rl_ft.rollout.context import RolloutContext
 from torchtitan_rl_ft.rollout.episode import GroupDropped
 from torchtitan_rl_ft.rollout.group_rollout import GroupFiltered, GroupRollout, ScoredGroup
 from torchtitan_rl_ft.rollout.image_limits import require_text
+from torchtitan_rl_ft.rollout.job_environment import JobEnvironment
 from torchtitan_rl_ft.rollout.partials import PartialGroup, PartialWriter
 from torchtitan_rl_ft.rollout.prompt_lengths import TOO_LONG_REMEDY
 from torchtitan_rl_ft.rollout.response_keeper import ResponseKeeper
@@ -151,17 +152,22 @@ class GroupPool:
         self._unstarted = deque(g for g in pending if g.group_id not in self._places)
         self._suspended = {g.group_id: g for g in pending if g.group_id in self._places}
 
+    def _environment(self, prompt: Prompt) -> JobEnvironment | None:
+        return self._rollout.environment.of(prompt) if self._rollout.environment else None
+
     def _journaled_places(self, pending: list[PromptGroup]) -> dict[int, int]:
         """Return the groups that an earlier process has started, each with the training step of the
         policy that it started with."""
         journal = self._journal
+        plain = {each.group_id for each in pending}
         if self._rollout.environment:
-            return journal.started_groups()
-        # This job has no environment, so it cannot continue episodes that an earlier job has left.
-        for group_id in journal.started_groups():
+            plain -= {g.group_id for g in pending if self._environment(Prompt.from_json(g.prompt))}
+        places = journal.started_groups()
+        # Without an environment, a group cannot continue episodes that an earlier job has left.
+        for group_id in [g for g in places if g in plain or not self._rollout.environment]:
             journal.forget_turns(group_id)
-        places = {}
-        for group in pending:
+            del places[group_id]
+        for group in (each for each in pending if each.group_id in plain):
             version = journal.first_partial_version(group.group_id)
             if version is None:
                 continue
@@ -243,7 +249,7 @@ class GroupPool:
         The recovery `"abandon"` forbids that, because tools can have side effects.
         """
         environment = self._rollout.environment
-        return environment is None or environment.pool.recovery != "abandon"
+        return environment is None or all(p.recovery != "abandon" for p in environment.pools)
 
     async def rejects_nonsense(self, data_set: str) -> bool:
         """Whether the reward of a set of the mixture finds a made-up response wrong."""
@@ -295,7 +301,7 @@ class GroupPool:
         # Compute the sizes of the prompt's images again, because the job that drew the prompt may
         # have had another data.max_image_pixels.
         prompt = replace(prompt, seen_sizes=self._context.codec.seen_sizes(prompt.text))
-        max_tokens = self._config.rollout.max_prompt_tokens
+        max_tokens = self._config.of_set(prompt.data_set).rollout.max_prompt_tokens
         length = len(self._rollout.encode(prompt))
         if length > max_tokens:
             reason = f"{TOO_LONG}: {length} tokens, at most {max_tokens}"
@@ -448,11 +454,11 @@ class GroupPool:
         started_s = clock.real()
         partial = self._playing.get(group_id)
         if partial is None:
-            step = self._places[group_id] if self._rollout.environment else None
+            step = self._places[group_id] if self._environment(prompt) else None
             partial = await self.partials.restore(
                 group_id, self._config.rl.samples_per_prompt, step
             )
-            if self._rollout.environment:
+            if self._environment(prompt):
                 self._playing[group_id] = partial
         try:
             scored = await self._rollout.run(
@@ -484,7 +490,7 @@ class GroupPool:
             episodes=sums_of(scored.transcripts),
             meta=scored.outcomes()
             | self._origin(group_id, partial, trained=True)
-            | self._for_rescoring(group_id, scored),
+            | self._for_rescoring(group_id, prompt, scored),
         )
         if not self._finished:
             self._commit_delay = clock.Deadline(COMMIT_DELAY_S)
@@ -526,12 +532,12 @@ class GroupPool:
         origin = origin_of(group_id, partial.episodes, self._config, trained=trained)
         return {ORIGIN: msgspec.to_builtins(origin)} if origin else {}
 
-    def _for_rescoring(self, group_id: int, scored: ScoredGroup) -> dict[str, Any]:
+    def _for_rescoring(self, group_id: int, prompt: Prompt, scored: ScoredGroup) -> dict[str, Any]:
         """Return the episodes as rewards have seen them, for one group of a step and for a few that
         may reach the run's last batch. job/rescoring.py scores them again, and cannot derive them
         from their tokens.
         """
-        rl, environment = self._config.rl, self._rollout.environment
+        rl, environment = self._config.rl, self._environment(prompt)
         is_late = len(self._journal.plan) + 1 + rl.max_policy_age >= self._batches.rules.total_steps
         if not environment or group_id % max(1, rl.groups_per_step // (4 if is_late else 1)):
             return {}

@@ -215,9 +215,10 @@ class GroupRollout:
         """Create the group's episodes. Those with an environment begin to reset it at once."""
         context, prompt = self._context, retries.prompt
         indices = range(len(partial.samples))
-        if self.environment is None:
+        environment = self.environment.of(prompt) if self.environment else None
+        if environment is None:
             ids = self.encode(prompt)
-            limit = context.config.rollout.response_limit(held_out)
+            limit = context.config.of_set(prompt.data_set).rollout.response_limit(held_out)
             return [Episode(i, ids, limit, context.codec) for i in indices]
 
         def emit(**fields: Any) -> None:
@@ -225,7 +226,7 @@ class GroupRollout:
 
         return [
             EnvironmentEpisode(
-                self.environment,
+                environment,
                 prompt,
                 partial,
                 i,
@@ -311,7 +312,7 @@ class GroupRollout:
         # The length penalty comes after the filters. DAPO drops groups with equal accuracy, and
         # differences in length must not hide that the accuracy is equal.
         if rl.overlong_buffer_tokens:
-            self._penalize_overlong(group, episodes)
+            self._penalize_overlong(group, episodes, prompt)
             group.rewards = ranked_last(group.rewards, episodes)
         group.reward_log[PENALIZED] = [float(e.blamed) for e in episodes]
         self._log_variation(prompt, group, episodes)
@@ -354,14 +355,16 @@ class GroupRollout:
         # logs their mean rewards along with its own mean.
         group.reward_log["reward/unfiltered"] = [*starvation.not_flat(), mean]
 
-    def _penalize_overlong(self, group: ScoredGroup, episodes: Sequence[Episode]) -> None:
+    def _penalize_overlong(
+        self, group: ScoredGroup, episodes: Sequence[Episode], prompt: Prompt
+    ) -> None:
         """Add DAPO's overlong penalty to each episode's reward.
 
         The length limit applies to each row of tokens separately, so the penalty of an episode with
         several rows depends on its longest one.
         """
         rl = self._context.config.rl
-        limit = self._context.config.rollout.max_response_tokens
+        limit = self._context.config.of_set(prompt.data_set).rollout.max_response_tokens
         lengths = [max(row.sample.sampled_tokens for row in e.rows) for e in episodes]
         penalties = [
             rl.overlong_penalty * overlong_penalty(length, limit, rl.overlong_buffer_tokens)

@@ -43,7 +43,11 @@ def _unsupported(job: Resolved) -> Iterator[tuple[str, str]]:
     config, rollout = job.sections, job.sections.rollout
     degree = "parallelism.context_parallel_degree"
     for what, key, used in (
-        ("tools, environments or agents", config.environment.key, config.environment.key),
+        (
+            "tools, environments or agents",
+            config.environment.key or "data.sets",
+            config.environments,
+        ),
         ("a teacher", "rl.teacher", config.rl.teacher),
         ("external engines", "rollout.external_urls", rollout.external_urls),
         ("context parallelism", degree, job.get(degree) > 1),

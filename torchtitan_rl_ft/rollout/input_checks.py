@@ -8,8 +8,8 @@ import functools
 import logging
 import math
 import tempfile
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING, cast
@@ -98,8 +98,8 @@ class Inputs:
     stand_in: bool = False
     """The tiny model stands in for one that is not on this machine."""
 
-    start: EpisodeStart | None = None
-    """The environment's reset on the first prompt, which a running job must not repeat."""
+    starts: Mapping[str, EpisodeStart] = field(default_factory=dict)
+    """By set, the environment's reset on the first prompt, which a running job must not repeat."""
 
     data_set: str = ""
     """If not empty, `prompts` and the reference check cover only this set of the mixture."""
@@ -118,6 +118,26 @@ class Inputs:
             view.__dict__.update(held_out=own, _counts=self._counts)
         return views or {"": self}
 
+    @functools.cached_property
+    def own(self) -> Resolved:
+        """The job with the environment and the token limits of `data_set`."""
+        return self.resolved.of_set(self.data_set)
+
+    @property
+    def start(self) -> EpisodeStart | None:
+        """That of `data_set`, or else of the first set."""
+        return self.starts.get(self.data_set or self.resolved.sections.data.training_sets[0].name)
+
+    @functools.cached_property
+    def _limits(self) -> dict[str, int]:
+        """The longest prompt that each set allows."""
+        config = self.resolved.sections
+        names = (table.name for table in config.data.training_sets)
+        return {name: config.of_set(name).rollout.max_prompt_tokens for name in names}
+
+    def limit_of(self, prompt: Prompt) -> int:
+        return self._limits.get(prompt.data_set) or self.resolved.get(LIMIT)
+
     @property
     def dataset(self) -> DatasetSource | None:
         return cast("DatasetSource", self.source) if self.resolved.sections.data.has_rows else None
@@ -135,17 +155,18 @@ class Inputs:
 
     def survey_above(self, limit: int) -> Survey:
         """Check the rows, and find the prompts with more than `limit` tokens."""
-        added = self._added_by_reset
-        if self.dataset is None:
-            lengths = zip(self._lengths(self.drawn), map(describe_prompt, self.drawn), strict=True)
-            return Survey(len(self.drawn), 0, [each for each in lengths if each[0] > limit], False)
-        found = survey(self.dataset, self._counts, limit - added)
-        long = [(length + added, origin) for length, origin in found.long]
-        return found._replace(long=long, longest=found.longest + added)
+        return self._survey(dict.fromkeys(self._limits, limit))
 
     @functools.cached_property
     def survey(self) -> Survey:
-        return self.survey_above(self.resolved.get(LIMIT))
+        return self._survey(self._limits)
+
+    def _survey(self, limits: dict[str, int]) -> Survey:
+        if self.dataset is None:
+            lengths = zip(self._lengths(self.drawn), map(describe_prompt, self.drawn), strict=True)
+            long = [each for each in lengths if each[0] > limits[""]]
+            return Survey(len(self.drawn), 0, long, False)
+        return survey(self.dataset, self._counts, limits, self._added_by_reset)
 
     def require_whole_prompts(self) -> None:
         """Refuse a row or an evaluation prompt that the job would lose, unless a key allows it."""
@@ -153,7 +174,7 @@ class Inputs:
             (length, prompt.origin or describe_prompt(prompt))
             for each in self.held_out
             for prompt, length in zip(each.prompts, self.held_out_lengths[each.name], strict=True)
-            if length > self.resolved.get(LIMIT)
+            if length > self.limit_of(prompt)
         ]
         if long and not (self.stand_in or self.resolved.get(DROP)):
             length, origin = max(long)
@@ -184,7 +205,7 @@ class Inputs:
     def prompts_per_epoch(self) -> int:
         """The training rows that the job keeps. All are counted, unless the survey shows that none
         is lost."""
-        data, limit = self.dataset, self.resolved.sections.rollout.max_prompt_tokens
+        data, added = self.dataset, self._added_by_reset
         assert data is not None
         if self.stand_in:
             return data.training_rows
@@ -194,7 +215,9 @@ class Inputs:
         )
         if not (drops or skips):
             return data.training_rows
-        return fitting_prompts(data, self._counts, limit - self._added_by_reset)
+        return fitting_prompts(
+            data, self._counts, {n: most - added[n] for n, most in self._limits.items()}
+        )
 
     def check_images(self) -> None:
         if self.has_images:
@@ -259,7 +282,9 @@ class Inputs:
             yield from self._unused_arguments()
             yield from self._tokens_without_embeddings()
         yield from self._lost_prompts()
-        yield from self._no_room_for_a_call()
+        yield from dict.fromkeys(
+            t for view in self.by_set.values() for t in view._no_room_for_a_call()
+        )
         yield from self._unused_pixel_limit()
         yield from self._shrunk_images()
 
@@ -294,10 +319,14 @@ class Inputs:
         """`check_reward`, with workers of its own. Its calls leave no state in later workers. A job
         `waits` for a reward that cannot be loaded, as it does when it loads it for training."""
         if any(view._checks_reward for view in self.by_set.values()):
+            specs = set_rewards(self.resolved.sections)  # those of episodes are not checked
+            unchecked = {name: specs[name].specs for name in self.resolved.sections.environments}
             async with contextlib.AsyncExitStack() as stack:
 
                 def load() -> Awaitable[WeightedRewards]:
-                    return stack.enter_async_context(self.rewards(self.resolved, logger.info))
+                    return stack.enter_async_context(
+                        self.rewards(self.resolved, logger.info, unchecked)
+                    )
 
                 rewards = await (load_patiently(load, self.resolved, warn) if waits else load())
                 await self.check_reward(rewards, warn)
@@ -326,7 +355,7 @@ class Inputs:
 
     @contextlib.asynccontextmanager
     async def rewards(
-        self, job: Resolved, warn: Warn, given: Sequence[str] = ()
+        self, job: Resolved, warn: Warn, given: Mapping[str, Sequence[str]] | None = None
     ) -> AsyncIterator[WeightedRewards]:
         """They can read the images of the probed prompts, and of each set's first one."""
         async with contextlib.AsyncExitStack() as stack:
@@ -336,7 +365,7 @@ class Inputs:
                 await asyncio.to_thread(
                     write_pack, folder / f"probed{SUFFIX}", self._probed_images()
                 )
-            rewards = await open_rewards(job, self.context, warn, given=given, images=folder)
+            rewards = await open_rewards(job, self.context, warn, given=given or {}, images=folder)
             stack.push_async_callback(rewards.close)
             yield rewards
 
@@ -351,9 +380,9 @@ class Inputs:
     @functools.cached_property
     def _probed(self) -> dict[str, list[Prompt]]:
         """By the name of the evaluation set. The training prompts have none."""
-        if self.resolved.sections.environment.key:  # a right answer alone may deserve nothing
+        if self.own.sections.environment.key:  # a right answer alone may deserve nothing
             return {}
-        limit = self.resolved.sections.rollout.max_prompt_tokens
+        limit = self.own.sections.rollout.max_prompt_tokens
         sets = {each.name: each.prompts[:CANDIDATE_ROWS] for each in self.held_out}
         table = (t for t in self.resolved.sections.data.evaluation_sets if t.name == self.data_set)
         if self.data_set and not any(t.path or t.split for t in table):
@@ -369,7 +398,7 @@ class Inputs:
 
     @functools.cached_property
     def _with_open_tag(self) -> Prompt | None:
-        if self.resolved.sections.environment.key:
+        if self.own.sections.environment.key:
             return None
         prompts = [
             *self.prompts(CANDIDATE_ROWS),
@@ -383,16 +412,19 @@ class Inputs:
 
     def _lengths(self, prompts: Sequence[Prompt]) -> list[int]:
         counts = self._counts.of(prompt.text for prompt in prompts)
-        return [count.tokens + self._added_by_reset for count in counts]
+        added = [self._added_by_reset[p.data_set if self.dataset else ""] for p in prompts]
+        return [count.tokens + more for count, more in zip(counts, added, strict=True)]
 
     @functools.cached_property
-    def _added_by_reset(self) -> int:
-        if self.start is None:
-            return 0
-        return len(self.start.prompt_ids) - len(self.codec.encode(self.prompts(1)[0].text))
+    def _added_by_reset(self) -> dict[str, int]:
+        added = dict.fromkeys(self._limits, 0)
+        for name, start in self.starts.items():
+            (first,) = replace(self, data_set=name).prompts(1)
+            added[name] = len(start.prompt_ids) - len(self.codec.encode(first.text))
+        return added
 
     def _no_room_for_a_call(self) -> Iterator[str]:
-        environment = self.resolved.sections.environment
+        environment = self.own.sections.environment
         if not (self.start or environment).tools or self.codec.unknown_tokens(SHORT_CALL):
             return
         call = len(self.codec.encode(SHORT_CALL))
@@ -404,10 +436,10 @@ class Inputs:
                 call + TOKENS_AFTER_CALL,
             ),
         ):
-            if 0 < self.resolved.get(key) < needed:
+            if 0 < self.own.get(key) < needed:
                 yield (
                     f"even a short tool call{what} takes about {needed} tokens: raise "
-                    f"{self.resolved.where(key)}"
+                    f"{self.own.where(key)}"
                 )
 
     def _unused_pixel_limit(self) -> Iterator[str]:
@@ -444,8 +476,9 @@ class Inputs:
         if self.stand_in or self.resolved.origins[DROP].source is not Source.AUTOMATIC:
             return
         parts = {"prompts": ([length for length, _ in found.long], found.checked)}
-        for name, lengths in self.held_out_lengths.items():
-            long = [length for length in lengths if length > self.resolved.get(LIMIT)]
+        for each in self.held_out:
+            name, lengths = each.name, self.held_out_lengths[each.name]
+            long = [n for n, p in zip(lengths, each.prompts, strict=True) if n > self.limit_of(p)]
             parts[f"prompts of {name}" if name else "evaluation prompts"] = long, len(lengths)
         for what, (long, count) in parts.items():
             if long:
@@ -457,9 +490,11 @@ class Inputs:
     def length_remedy(self) -> str:
         where = self.resolved.where
         lower = f", or lower {where(PIXELS)}" * self.has_images
+        has_own = any(table.max_prompt_tokens for table in self.resolved.sections.data.sets)
+        own = "the max_prompt_tokens of its set, or else " * has_own
         return (
-            f"raise {where(LIMIT)}, which with {where('rollout.max_response_tokens')} must fit "
-            f"training.seq_len and the model's context{lower}"
+            f"raise {own}{where(LIMIT)}, which with {where('rollout.max_response_tokens')} "
+            f"must fit training.seq_len and the model's context{lower}"
         )
 
     def _unused_arguments(self) -> Iterator[str]:

@@ -1,4 +1,4 @@
-"""What the episodes of a job share."""
+"""What the episodes of a training set share, and the environments of all sets."""
 
 from __future__ import annotations
 
@@ -18,6 +18,8 @@ from torchtitan_rl_ft.task.plugins.protocols import Prompt
 @dataclass
 class JobEnvironment:
     config: Sections
+    """With the set's own environment and token limits."""
+
     codec: Codec
     chat: ChatFormat
     pool: EnvironmentPool
@@ -45,8 +47,36 @@ class JobEnvironment:
         hosted = self.pool.hosted_rewards
         return [spec for spec in (own.specs if own else hosted) if spec in hosted]
 
-    async def aclose(self) -> None:
+    async def end_episodes(self) -> None:
         for task in self.tasks:
             task.cancel()
         await asyncio.gather(*self.tasks, return_exceptions=True)
-        await self.pool.close()
+
+
+@dataclass
+class Environments:
+    """Sets with equal `[environment]` keys share a pool."""
+
+    by_set: dict[str, JobEnvironment] = field(default_factory=dict)
+    """For the sets that have one. Without `data.sets`, the only name is empty."""
+
+    def of(self, prompt: Prompt) -> JobEnvironment | None:
+        return self.by_set.get("") or self.by_set.get(prompt.data_set)
+
+    @property
+    def pools(self) -> list[EnvironmentPool]:
+        return list(dict.fromkeys(each.pool for each in self.by_set.values()))
+
+    @property
+    def calls(self) -> int:
+        return sum(each.calls for each in self.by_set.values())
+
+    @property
+    def rewards(self) -> dict[str, list[str]]:
+        """The `rewards` of each set."""
+        return {name: each.rewards for name, each in self.by_set.items()}
+
+    async def aclose(self) -> None:
+        """All pools clean up at the same time, because they share one time limit."""
+        await asyncio.gather(*(each.end_episodes() for each in self.by_set.values()))
+        await asyncio.gather(*(pool.close() for pool in self.pools))

@@ -26,7 +26,7 @@ from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.sections.environment import Penalty
 from torchtitan_rl_ft.rollout.episode import Episode
 from torchtitan_rl_ft.rollout.error_reward import assign_penalties, with_penalties
-from torchtitan_rl_ft.rollout.job_environment import JobEnvironment
+from torchtitan_rl_ft.rollout.job_environment import Environments, JobEnvironment
 from torchtitan_rl_ft.rollout.plugins import load_filter
 from torchtitan_rl_ft.task.data.codec import Codec
 from torchtitan_rl_ft.task.data.dialogue import ChatFormat
@@ -42,7 +42,12 @@ from torchtitan_rl_ft.task.plugins.retries import (
 )
 from torchtitan_rl_ft.task.plugins.workers.process import WorkerRefused
 from torchtitan_rl_ft.task.rewards.filters import Filter, InProcessFilter, WorkerFilter
-from torchtitan_rl_ft.task.rewards.weighted import Judged, WeightedRewards, open_rewards
+from torchtitan_rl_ft.task.rewards.weighted import (
+    Judged,
+    WeightedRewards,
+    open_rewards,
+    reward_turn,
+)
 
 if TYPE_CHECKING:
     from torchtitan_rl_ft.config.resolve import Resolved
@@ -61,7 +66,7 @@ class Scorer:
 
     rewards: WeightedRewards
     filter: Filter | None = None
-    environment: JobEnvironment | None = None
+    environment: Environments | None = None
     error_reward: Penalty | None = None
     """The value of `environment.error_reward`."""
 
@@ -120,8 +125,8 @@ async def open_environment(
     *,
     waits: bool = True,
     epochs_per_step: float = 0.0,
-) -> AsyncIterator[JobEnvironment | None]:
-    """Start the job's environment with its workers, and close it when the block ends.
+) -> AsyncIterator[Environments | None]:
+    """Start each set's environment with its workers, and close them when the block ends.
 
     Args:
         resolved: The job's configuration.
@@ -133,31 +138,45 @@ async def open_environment(
         epochs_per_step: The share of the data that one step uses, or 0 if that is unknown.
 
     Yields:
-        The environment, or None if the job has none.
+        The environments, or None if no set has one.
 
     Raises:
         ConfigError: The environment cannot be started, or nothing would reward its episodes.
     """
     config = resolved.sections
-    if not config.environment.key:
+    if not (sections := config.environments):
         yield None
         return
-    chat = ChatFormat(config, codec, context.model_path, warn)
-    opening = functools.partial(EnvironmentPool.open, resolved, warn, step)
-    pool = await (load_patiently(opening, resolved, warn) if waits else opening())
-    if waits:
-        _keep_control(pool.control, config.environment.key, resolved)
-        pool.tools.keep_in(resolved.run_folder.plugins / "tools.json", code_fingerprint(config))
-    pool.epochs_per_step = epochs_per_step
-    environment = JobEnvironment(config, codec, chat, pool, warn)
-    async with contextlib.aclosing(environment):
-        for name, own in set_rewards(config).items():
-            if not (pool.has_reward or own.specs or config.rl.teacher):
+    from torchtitan_rl_ft.task.data.opening import naming_set  # slow to import
+
+    rewards, turn = set_rewards(config), reward_turn(config.rl)
+
+    async def open_pool(own: Resolved, names: list[str]) -> EnvironmentPool:
+        specs = [spec for name in names for spec in rewards[name].specs]
+        opening = functools.partial(EnvironmentPool.open, own, warn, step, specs)
+        pool = await (load_patiently(opening, resolved, warn) if waits else opening())
+        pool.epochs_per_step, pool.reward_turn = epochs_per_step, turn
+        if waits:
+            mark = f"-{names[0]}" if environments.by_set else ""
+            _keep_control(pool.control, own.sections.environment.key + mark, resolved)
+            file = resolved.run_folder.plugins / f"tools{mark}.json"
+            pool.tools.keep_in(file, code_fingerprint(config))
+        return pool
+
+    async with contextlib.aclosing(Environments()) as environments:
+        for name, section in sections.items():
+            own, alike = resolved.of_set(name), [n for n in sections if sections[n] == section]
+            with naming_set(name if section is not config.environment else ""):
+                chat = ChatFormat(own.sections, codec, context.model_path, warn)
+                first = environments.by_set.get(alike[0])
+                pool = first.pool if first else await open_pool(own, alike)
+            environments.by_set[name] = JobEnvironment(own.sections, codec, chat, pool, warn)
+            if not (pool.has_reward or rewards[name].specs or config.rl.teacher):
                 raise ConfigError(
-                    f"{resolved.where(config.environment.key)} gives no reward: add a method "
+                    f"{own.where(section.key)} gives no reward: add a method "
                     f"get_reward() to it, or set {f'the reward of {name}' if name else 'rl.reward'}"
                 )
-        yield environment
+        yield environments
 
 
 async def load_patiently(
@@ -206,7 +225,7 @@ async def open_scorer(
     context: PluginContext,
     warn: Callable[[str], None],
     step: Callable[[], int],
-    environment: JobEnvironment | None = None,
+    environment: Environments | None = None,
     epochs_per_step: float = 0.0,
     images: Path | None = None,
 ) -> AsyncIterator[Scorer]:
@@ -231,7 +250,7 @@ async def open_scorer(
         warn,
         step,
         given=environment.rewards if environment else (),
-        turn=environment.pool.reward_turn if environment else None,
+        turn=environment.pools[0].reward_turn if environment else None,
         epochs_per_step=epochs_per_step,
         images=images,
     )

@@ -80,11 +80,11 @@ def _datasets(sections: Sections, model: Path) -> list[Dataset]:
     from torchtitan_rl_ft.task.data.opening import open_datasets
     from torchtitan_rl_ft.task.data.records import DataError, DataNotFound
 
-    data, whole_rows = sections.data, sections.environment.sets_task
+    data, environment = sections.data, sections.environment
     evaluates = bool(sections.rl.eval_prompts)
     try:
         stored, is_text = (_cursor(sections), _kept(sections)), is_text_model(model)
-        opened = open_datasets(data, sections.rl, evaluates, whole_rows, *stored, is_text)
+        opened = open_datasets(data, sections.rl, evaluates, environment, *stored, is_text)
     except DataNotFound:  # of the roles that are started by hand, only rollout needs the files
         return []
     except DataError as e:

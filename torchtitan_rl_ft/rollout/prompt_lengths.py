@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import itertools
 import math
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -48,23 +49,29 @@ class Survey(NamedTuple):
     """The most tokens of any prompt that was tokenized."""
 
 
-def survey(data: DatasetSource, counts: TokenCounts, limit: int) -> Survey:
-    """Raises ConfigError for a row that the chat template refuses, unless the job skips it."""
+def survey(
+    data: DatasetSource, counts: TokenCounts, limits: Mapping[str, int], added: Mapping[str, int]
+) -> Survey:
+    """`limits` and the tokens that are `added` to each prompt go by the set's name. Raises
+    ConfigError for a row that the chat template refuses, unless the job skips it."""
     from torchtitan_rl_ft.task.data.extremes import rows_to_check  # imports numpy
 
     rows = rows_to_check(data.rows, data.extremes)
-    bounds = [(_most_tokens(p, counts.codec), p.index) for p in data.rendered(rows)]
-    doubtful = sorted((each for each in bounds if each[0] > limit), reverse=True)
-    texts, origins, spent, complete = [], [], 0, len(rows) == data.rows
+    room = {name: limit - added[name] for name, limit in limits.items()}
+    bounds = [
+        (_most_tokens(p, counts.codec) - room[p.data_set], p.index) for p in data.rendered(rows)
+    ]
+    doubtful = sorted((each for each in bounds if each[0] > 0), reverse=True)
+    prompts, spent, complete = [], 0, len(rows) == data.rows
     for prompt in data.rendered(index for _, index in doubtful):
         if spent > MEASURED_BYTES:
             complete = False
             break
         spent += len(prompt.text)
-        texts.append(prompt.text)
-        origins.append(prompt.origin)
-    lengths = [count.tokens for count in counts.of(texts)]
-    long = [each for each in zip(lengths, origins, strict=True) if each[0] > limit]
+        prompts.append(prompt)
+    counted = zip(prompts, counts.of([p.text for p in prompts]), strict=True)
+    lengths = [count.tokens + added[p.data_set] for p, count in counted]
+    long = [(n, p.origin) for n, p in zip(lengths, prompts, strict=True) if n > limits[p.data_set]]
     return Survey(len(rows), len(rows) - len(bounds), long, complete, max(lengths, default=0))
 
 
@@ -78,16 +85,17 @@ def typical(prompts: Sequence[Prompt]) -> Sequence[Prompt]:
     return [ranked[i * (len(ranked) - 1) // gaps] for i in range(gaps + 1)]
 
 
-def fitting_prompts(data: DatasetSource, counts: TokenCounts, limit: int) -> int:
-    """How many training prompts have at most `limit` tokens. That takes a pass over all rows, so
+def fitting_prompts(data: DatasetSource, counts: TokenCounts, limits: dict[str, int]) -> int:
+    """How many training prompts fit the limit of their set. That takes a pass over all rows, so
     the number is cached. Raises ConfigError like `survey`."""
     vision = data.image_count and (counts.codec.vision, counts.codec.max_image_pixels)
-    request = _program_key(), data.training_key, counts.tokenizer_key, vision, limit
+    request = _program_key(), data.training_key, counts.tokenizer_key, vision, limits
     if known := cache.recall(request, tuple[int, dict[str, str]]):
         found, dates = known
         if all(run_date.strftime(format) == text for format, text in dates.items()):
             return found
-    found = counts.at_most(limit, (prompt.text for prompt in data.training_prompts()))
+    by_set = itertools.groupby(data.training_prompts(), lambda prompt: prompt.data_set)
+    found = sum(counts.at_most(limits[name], (p.text for p in own)) for name, own in by_set)
     cache.remember(request, (found, run_date.printed()))
     return found
 

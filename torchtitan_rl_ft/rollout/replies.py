@@ -18,6 +18,7 @@ from torchtitan_rl_ft.base.liveness import clock
 from torchtitan_rl_ft.config.derived.evaluation import Sampling
 from torchtitan_rl_ft.journal.samples import GenerateRequest, Sample, SampleChunk
 from torchtitan_rl_ft.rollout.context import RolloutContext
+from torchtitan_rl_ft.rollout.environment_episode import EnvironmentEpisode
 from torchtitan_rl_ft.rollout.episode import Episode
 from torchtitan_rl_ft.rollout.partials import PartialGroup
 from torchtitan_rl_ft.rollout.serving_client import (
@@ -199,7 +200,7 @@ class Replies:
             trace=config.observability.trace_samples and not evaluated,
             packed=True,
             stop_in_thinking=False,
-            affinity=self._name if config.environment.key else "",
+            affinity=self._name if isinstance(first, EnvironmentEpisode) else "",
         )
 
 

@@ -28,7 +28,7 @@ from simulation.generation.serving_process import Serving, ask_host, pulse_of
 from simulation.virtual_loop import VirtualLoop
 from torchtitan_rl_ft.base.concurrency.changes import Changes
 from torchtitan_rl_ft.journal.samples import GenerateRequest
-from torchtitan_rl_ft.rollout.job_environment import JobEnvironment
+from torchtitan_rl_ft.rollout.job_environment import Environments, JobEnvironment
 from torchtitan_rl_ft.rollout.serving_client import ServingUnavailable
 from torchtitan_rl_ft.serving.engines import pulses
 from torchtitan_rl_ft.serving.routes import Routes
@@ -127,8 +127,8 @@ class World:
         job, codec = self.scenario, Codec.of(self.model)
         while True:
             chat = ChatFormat(self.config, codec, self.model, print) if job.episodes else None
-            environment = chat and JobEnvironment(
-                self.config, codec, chat, task.Game(), None, print
+            environment = chat and Environments(
+                {"": JobEnvironment(self.config, codec, chat, task.Game(), print)}
             )
             judge = judge_of(task.reward, timeout_s=10)
             self.host = Host(

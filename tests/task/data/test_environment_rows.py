@@ -46,6 +46,20 @@ def test_rows_with_one_prompt_are_held_out_by_all_their_columns(opened):
     assert {p.answer for p in data.next(90)} == set(range(50)) - held_out
 
 
+@pytest.mark.parametrize("form", ["text", "chat", "repeated", "limited file"])
+def test_an_environment_does_not_change_the_held_out_rows(opened, form):
+    rows = [row | {"id": i} for i, row in enumerate(sums(40) * (1 + (form == "repeated")))]
+    for row in rows if form == "chat" else ():
+        row["problem"] = [RULES, turn("user", row["problem"])]
+    apart = sums(100, 300) if form == "limited file" else ()
+
+    def held_out(**keys):
+        return [p.index for p in opened(rows, apart, **keys).held_out(100)]
+
+    assert held_out() == held_out(environment=None)
+    assert held_out() != held_out(hold_out_by_row=True, same_question="prompt")
+
+
 def test_only_equal_rows_overlap_with_the_evaluation_data(opened):
     data = opened(mazes(20), mazes(18, 30))
     assert {p.answer for p in data.next(40)} == set(range(18)) and len(data.held_out(100)) == 12

@@ -13,6 +13,7 @@ from torchtitan_rl_ft.config.loading.command_line import find_key, split_overrid
 from torchtitan_rl_ft.config.markers import PLUGIN
 from torchtitan_rl_ft.config.schema.keys import Key, load_schema
 from torchtitan_rl_ft.config.schema.value_types import WrongValue
+from torchtitan_rl_ft.config.sections.data import CODE_KEYS
 from torchtitan_rl_ft.task.data.objects import stored_values
 
 _ROWS = ("data.path", "data.eval_path", "data.sets", "data.eval_sets")
@@ -54,7 +55,7 @@ class Overrides:
                 if PLUGIN in key.markers:
                     value = self.objects.specs(key.path, value)
                 elif key.path == "data.sets" and isinstance(value, list | tuple):
-                    value = list(map(self._with_reward_specs, value))
+                    value = list(map(self._with_specs, value))
                 found = stored_values(key.path, value) if key.path in _ROWS else {key.path: value}
                 for path, item in found.items():
                     self._add(_key(path), item)
@@ -65,11 +66,15 @@ class Overrides:
         if problems:
             raise ConfigError(problems)
 
-    def _with_reward_specs(self, table: Any) -> Any:
-        """A table of `data.sets`, with a spec in place of each of its reward's objects."""
-        if not (isinstance(table, Mapping) and "reward" in table):
+    def _with_specs(self, table: Any) -> Any:
+        """A table of `data.sets`, with a spec in place of each reward's or environment's object."""
+        if not isinstance(table, Mapping):
             return table
-        return {**table, "reward": self.objects.specs("rl.reward", table["reward"])}
+        paths = {"reward": "rl.reward"} | {key: f"environment.{key}" for key in CODE_KEYS}
+        specs = {k: self.objects.specs(path, table[k]) for k, path in paths.items() if k in table}
+        if _loses_types(table.get("options")):
+            raise WrongValue(f"options cannot hold tuples, or keys that are not text. {_BIND}")
+        return {**table, **specs}
 
     def _add(self, key: Key, value: Any) -> None:
         if key.path in self.values:

@@ -96,9 +96,9 @@ class ScriptObjects:
         named = user_code.plugins(job) if job else {}
         plugins = [(key, spec) for key, specs in named.items() for spec in specs] or self._specs
         plugins = [(key, spec) for key, spec in plugins if not loading.is_built_in(spec)]
-        environment = job.sections.environment if job else None
-        elsewhere = environment if environment and environment.python else None
-        forks_environment = environment is None or (environment.key and not elsewhere)
+        environments = job.sections.environments.values() if job else ()
+        elsewhere = next((each for each in environments if each.python), None)
+        forks_environment = job is None or not all(each.python for each in environments)
         has_rewards = any(key == _REWARD for key, _ in plugins)
         forks_rewards = has_rewards and job is not None and allows_overlap(job.sections.rl)
         self._require_no_gpu(p for p in plugins if forks_rewards or p[0] != _REWARD)

@@ -6,6 +6,7 @@ import json
 from typing import Any
 
 from torchtitan_rl_ft.base.host.terminal import printable
+from torchtitan_rl_ft.config.sections.data import paths_of
 from torchtitan_rl_ft.job.preflight import preview_episode
 from torchtitan_rl_ft.job.preflight.inputs import (
     describe_reward,
@@ -42,7 +43,6 @@ def render(found: dict[str, Any]) -> str:
         rows["unknown tokens"] = f"{unknown} in the first prompt; the model cannot read their text"
     if "tools" in found:
         rows["prompt tokens"] += ", if reset adds as much to each as to the first"
-        rows["tools"] = describe_tools(found)
     if "sets" not in found:
         return _table(rows | _score_rows(found))
     for label in ("source", "first prompt", "first answer"):
@@ -55,6 +55,8 @@ def _training_set_rows(facts: dict[str, Any]) -> dict[str, str]:
         "data set": f"{facts['name']}: {describe_set(facts)}",
         "source": facts["source"],
         "functions": ", ".join(facts["functions"]) or "none",
+        **({"environment": ", ".join(paths_of(code))} if (code := facts["environment"]) else {}),
+        "token limits": "prompt {prompt_limit}, response {response_limit}".format(**facts),
         "first prompt": facts["prompt"],
         "first answer": _answer_text(facts["answer"]),
     } | _score_rows(facts)
@@ -65,7 +67,7 @@ def _answer_text(answer: object) -> str:
 
 
 def _score_rows(found: dict[str, Any]) -> dict[str, str]:
-    rows: dict[str, str] = {}
+    rows = {"tools": describe_tools(found)} if "tools" in found else {}
     if "turns" in found:
         rows.update(preview_episode.episode_rows(found))
     if "reward" in found:

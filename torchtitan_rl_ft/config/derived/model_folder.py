@@ -173,7 +173,7 @@ def check_context(resolved: Resolved, model: Architecture, *, rows: bool = True)
     wrapped = isinstance(model, WrappedArchitecture)
     long_rows = rows and not wrapped and resolved.get("training.seq_len") > tokens
     # The limits of an episode follow seq_len, unless they are set.
-    if not (long_rows and resolved.sections.environment.key):
+    if not (long_rows and resolved.sections.environments):
         # In other families, --context-length may let an evaluation exceed the trainer's limit.
         for response in ("max_response_tokens", *["eval_max_response_tokens"] * wrapped):
             keys = ("rollout.max_prompt_tokens", f"rollout.{response}")

@@ -70,5 +70,7 @@ def term_names(specs: Sequence[str]) -> list[str]:
 
 def reward_names(config: Sections) -> list[str]:
     """The names of the job's reward functions. An environment counts, as it may give a reward."""
-    extra, sets = [ENVIRONMENT] * bool(config.environment.key), set_rewards(config).values()
-    return list(dict.fromkeys(name for own in sets for name in term_names([*own.specs, *extra])))
+    names, playing = [], config.environments
+    for name, own in set_rewards(config).items():
+        names += term_names([*own.specs, *[ENVIRONMENT] * (name in playing)])
+    return list(dict.fromkeys(names))

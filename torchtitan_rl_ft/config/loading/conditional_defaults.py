@@ -22,8 +22,8 @@ def cases_of(job: JobView) -> list[Case]:
         Case.OWN_TASK: own_task,
         Case.DATA: data,
         Case.TINY_DATA: data and not model,
-        Case.EPISODES: environment.key,
-        Case.TINY_EPISODES: environment.key and not model,
+        Case.EPISODES: job.sections.environments,
+        Case.TINY_EPISODES: job.sections.environments and not model,
         Case.ENVIRONMENT_TASK: environment.sets_task,
     }
     return [case for case in Case if applies[case]]

@@ -52,7 +52,7 @@ def peak_load(job: Resolved) -> int:
 def needs_prefix_cache(job: Resolved) -> bool:
     """Whether requests share more than a prompt's text: an episode's earlier turns, or images.
     Serving reads no data, so it knows of images only if the job limits their size."""
-    return bool(job.sections.environment.key) or job.given("data.max_image_pixels")
+    return bool(job.sections.environments) or job.given("data.max_image_pixels")
 
 
 def _eval_prompts(job: Resolved) -> int:

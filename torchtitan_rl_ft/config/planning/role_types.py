@@ -129,7 +129,7 @@ _IN_START_ORDER = (
     RoleType(
         "environment",
         stage="generation",
-        count=lambda s: bool(s.environment.key),
+        count=lambda s: bool(s.environments),
         absent="environment.tools, factory and agent are empty",
     ),
 )

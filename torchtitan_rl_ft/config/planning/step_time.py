@@ -133,7 +133,7 @@ def _spreading(job: Resolved, model: ModelSize, seeded: bool) -> tuple[bool, boo
     if rollout.max_response_tokens <= rollout.stream_interval_tokens:
         return False, False
     lengths = FILL * rollout.max_prompt_tokens, FILL * rollout.max_response_tokens
-    shares_more = job.sections.environment.key or image_tokens(job, model)
+    shares_more = job.sections.environments or image_tokens(job, model)
     return not shares_more and splitting_pays(*lengths), not seeded and moving_pays(*lengths)
 
 

@@ -6,11 +6,11 @@ To add a key, add a field: its annotation gives the type, the range and the othe
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from torchtitan_rl_ft.config.sections.chaos import ChaosSection
 from torchtitan_rl_ft.config.sections.cluster import ClusterSection
-from torchtitan_rl_ft.config.sections.data import DataSection
+from torchtitan_rl_ft.config.sections.data import LIMIT_KEYS, DataSection
 from torchtitan_rl_ft.config.sections.environment import EnvironmentSection
 from torchtitan_rl_ft.config.sections.fault_tolerance import FaultToleranceSection
 from torchtitan_rl_ft.config.sections.job import ExportSection, JobSection, ModelSection
@@ -42,3 +42,24 @@ class Sections:
     observability: ObservabilitySection = field(default_factory=ObservabilitySection)
     otel: OtelSection = field(default_factory=OtelSection)
     chaos: ChaosSection = field(default_factory=ChaosSection)
+
+    def of_set(self, name: str) -> Sections:
+        """The sections with the environment and the token limits of the training set `name`."""
+        for table in self.data.sets:
+            if table.name == name:
+                limits, environment = table.own(LIMIT_KEYS), self.environment.of_set(table)
+                rollout = replace(self.rollout, **limits) if limits else self.rollout
+                return replace(self, environment=environment, rollout=rollout)
+        return self
+
+    @property
+    def environments(self) -> dict[str, EnvironmentSection]:
+        """By the name of each training set that has one. Without `data.sets`, the name is empty."""
+        found = {table.name: self.environment.of_set(table) for table in self.data.training_sets}
+        return {name: section for name, section in found.items() if section.key}
+
+    @property
+    def environment_plugins(self) -> list[tuple[str, str]]:
+        """The `plugins` of all `environments`, each once."""
+        different = dict.fromkeys(tuple(each.plugins) for each in self.environments.values())
+        return [plugin for plugins in different for plugin in plugins]

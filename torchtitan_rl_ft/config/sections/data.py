@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 from typing import Annotated, Any, Literal
 
@@ -11,6 +12,7 @@ from torchtitan_rl_ft.config.markers import (
     FOR_EVALUATION,
     OPERATIONAL,
     PLUGIN,
+    PROGRAM,
     SELECTS_PROMPTS,
     SHAPES_LEARNING,
     SHAPES_REWARD,
@@ -142,6 +144,67 @@ class TrainSet:
     eval_split: str = ""
     """Replaces data.eval_split for this set."""
 
+    tools: Annotated[str | list[str], PLUGIN, SHAPES_REWARD] = ""
+    """As environment.tools. A set with tools, a factory or an agent takes none of the three from
+    [environment], nor its options."""
+
+    factory: Annotated[str, PLUGIN, SHAPES_REWARD] = ""
+    """As environment.factory."""
+
+    agent: Annotated[str, PLUGIN, SHAPES_REWARD] = ""
+    """As environment.agent."""
+
+    options: dict[str, Any] = field(default_factory=dict)
+    """Replaces environment.options for this set."""
+
+    python: Annotated[str, OPERATIONAL, PROGRAM] = ""
+    """Replaces environment.python for this set."""
+
+    workers: Annotated[int | None, OPERATIONAL] = None
+    """Replaces environment.workers for this set."""
+
+    max_turns: int | None = None
+    """Replaces environment.max_turns for this set."""
+
+    max_reply_tokens: int | None = None
+    """Replaces environment.max_reply_tokens for this set."""
+
+    max_observation_tokens: int | None = None
+    """Replaces environment.max_observation_tokens for this set."""
+
+    max_calls: int | None = None
+    """Replaces environment.max_calls for this set."""
+
+    timeout_s: Annotated[float | None, OPERATIONAL] = None
+    """Replaces environment.timeout_s for this set."""
+
+    recovery: Annotated[Literal["auto", "replay", "resume", "abandon"] | None, OPERATIONAL] = None
+    """Replaces environment.recovery for this set."""
+
+    replay_ignore: str | list[str] = ""
+    """Replaces environment.replay_ignore for this set."""
+
+    max_prompt_tokens: int | None = None
+    """Replaces rollout.max_prompt_tokens for this set."""
+
+    max_response_tokens: int | None = None
+    """Replaces rollout.max_response_tokens for this set."""
+
+    def own(self, keys: Iterable[str]) -> dict[str, Any]:
+        """The values that the table gives to any of `keys`."""
+        return {key: v for key in keys if (v := getattr(self, key)) not in (None, "", [], {})}
+
+
+CODE_KEYS = ("tools", "factory", "agent")
+ENVIRONMENT_KEYS = (
+    *CODE_KEYS,
+    *("options", "python", "workers", "timeout_s", "recovery", "replay_ignore"),
+    *("max_turns", "max_reply_tokens", "max_observation_tokens", "max_calls"),
+)
+"""The keys of `[environment]` that a `TrainSet` can replace."""
+
+LIMIT_KEYS = ("max_prompt_tokens", "max_response_tokens")
+"""Those of `[rollout]`."""
 
 SET_KEYS = (
     "path",
@@ -169,7 +232,7 @@ class DataSection:
 
     sets: Annotated[list[TrainSet], SHAPES_SAMPLES] = field(default_factory=list)
     """A mixture of data sets, as [[data.sets]] tables, instead of path. Each can have its own
-    weight, columns and reward (docs/reference/mixtures.md)."""
+    weight, columns, reward, environment and token limits (docs/reference/mixtures.md)."""
 
     eval_path: Annotated[str | list[str], OPERATIONAL, DATA_PATH, FOR_EVALUATION] = ""
     """Evaluation prompts, in the same forms. Empty: rows are held out of data.path."""
@@ -265,6 +328,10 @@ class DataSection:
     """Read globs that mix splits and folders that lack files, skip rows that the chat template
     refuses, train on an evaluation question that has another answer, guess the columns, and only
     warn of an incomplete task. Only a stored run that began so has it."""
+
+    hold_out_by_row: Annotated[bool, SHAPES_LEARNING, Unlisted()] = False
+    """With a factory or an agent, choose the evaluation prompts by all columns of their rows.
+    Only a stored run that began so has it."""
 
     skip_bad_rows: Annotated[bool, SHAPES_LEARNING] = False
     """Leave out unusable rows with a warning instead of refusing the data."""

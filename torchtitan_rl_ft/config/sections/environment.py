@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Annotated, Any, Final, Literal
 
 from torchtitan_rl_ft.config.derived.plugin_spec import reward_specs, split_library
@@ -18,6 +18,7 @@ from torchtitan_rl_ft.config.markers import (
     SHAPES_SCORES,
 )
 from torchtitan_rl_ft.config.ranges import NonNegativeInt, PositiveFloat, PositiveInt
+from torchtitan_rl_ft.config.sections.data import CODE_KEYS, ENVIRONMENT_KEYS, TrainSet
 
 LOWEST: Final = "lowest"
 Penalty = float | Literal["lowest"]
@@ -91,6 +92,13 @@ class EnvironmentSection:
     replay_ignore: Annotated[str | list[str], MUTABLE, SHAPES_SAMPLES] = ""
     """A regular expression, or a list of them, for text that may differ when an episode is
     repeated, such as a timestamp. The episode keeps the text that the model saw first."""
+
+    def of_set(self, table: TrainSet) -> EnvironmentSection:
+        """This section with the keys of one training set in place of its own."""
+        own = table.own(ENVIRONMENT_KEYS)
+        if table.own(CODE_KEYS):
+            own |= {key: getattr(table, key) for key in (*CODE_KEYS, "options")}
+        return replace(self, **own) if own else self
 
     def penalty_key(self, *, timed_out: bool) -> str:
         """The name of the key whose reward a failed call gets. Empty if the user has set none."""

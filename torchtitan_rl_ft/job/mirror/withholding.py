@@ -87,8 +87,9 @@ def in_config(config: Path, redactor: Redactor) -> bytes:
         specs = table[key.name]
         is_one = isinstance(specs, str)
         table[key.name] = _without_options(specs) if is_one else [*map(_without_options, specs)]
-    options = values.get("environment", {}).get("options", {})
-    options |= {name: HIDDEN for name, value in options.items() if _has_text(value)}
+    for table in (values.get("environment", {}), *values.get("data", {}).get("sets", ())):
+        options = table.get("options", {})
+        options |= {name: HIDDEN for name, value in options.items() if _has_text(value)}
     return json.dumps(hidden(stored), indent=1).encode()
 
 

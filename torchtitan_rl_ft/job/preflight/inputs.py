@@ -27,6 +27,7 @@ from torchtitan_rl_ft.models.images.marks import MARK, marks_in
 from torchtitan_rl_ft.models.images.packs import ImageLost
 from torchtitan_rl_ft.models.tiny import make_tiny_model
 from torchtitan_rl_ft.rollout import plugins
+from torchtitan_rl_ft.rollout.environment_episode import EnvironmentEpisode
 from torchtitan_rl_ft.rollout.episode import Episode
 from torchtitan_rl_ft.rollout.input_checks import MEASURED_ROWS, Inputs, Warn, WrongReward
 from torchtitan_rl_ft.rollout.judges import Judges
@@ -57,9 +58,9 @@ Replies = Callable[[Inputs], Sequence[str]]
 def preview(resolved: Resolved, replies: Sequence[str], warn: Warn) -> dict[str, Any]:
     """The object that `--json` prints. Raises ConfigError."""
     with opened(resolved) as inputs:
-        if resolved.sections.environment.key:
+        if resolved.sections.environments:
             found = _run(inputs, warn, _episodes(inputs, lambda _: replies, warn, replays=True))
-            turns = len(found.get("turns", ()))
+            turns = max(len(each.get("turns", ())) for each in found.get("sets", [found]))
             preview_episode.warn_of_lost_replies(inputs.codec, replies, turns, warn)
             _warn_of_repeated_tag(inputs, found["prompt"], replies, warn)
             return found
@@ -110,7 +111,7 @@ def check_inputs(resolved: Resolved, warn: Warn) -> str:
     Raises ConfigError."""
     with opened(resolved, may_be_missing=True) as inputs:
         responses = {name: _reference(view)[0] for name, view in inputs.by_set.items()}
-        plays = resolved.sections.environment.key
+        plays = resolved.sections.environments
         found = (
             _run(inputs, warn, _episodes(inputs, _reference, warn))
             if plays
@@ -121,7 +122,6 @@ def check_inputs(resolved: Resolved, warn: Warn) -> str:
         inputs.check_advantages(warn)
         if not plays:
             found = _with_scores(inputs, found, _reference, warn)
-    reset = f" ({len(found['prompt_ids'])} tokens; tools: {describe_tools(found)})" if plays else ""
     for each in found.get("sets", [found]):
         if each.get("error"):
             warn(printable(each["error"]))
@@ -131,6 +131,9 @@ def check_inputs(resolved: Resolved, warn: Warn) -> str:
         return f"{response} gets reward {describe_total(facts)}"
 
     if "sets" not in found:
+        reset = (
+            f" ({len(found['prompt_ids'])} tokens; tools: {describe_tools(found)})" if plays else ""
+        )
         return f"data: {describe_rows(found)}; {scored('', found, reset)}"
     lines = (f"  {s['name']}: {describe_set(s)}; {scored(s['name'], s)}" for s in found["sets"])
     return "\n".join([f"data: {describe_rows(found)}", *lines])
@@ -152,13 +155,17 @@ def _with_scores(
         scores = []
         async with inputs.rewards(inputs.resolved, warn) as rewards:
             for view in inputs.by_set.values():
-                ids = inputs.codec.encode_prompt(view.prompts(1)[0].text)
-                response = inputs.codec.as_sampled(replies(view)[-1], ids)
-                scores.append(await _reward(view, rewards, response))
+                scores.append(await _plain_reward(view, rewards, replies(view)[-1]))
             await inputs.check_reward(rewards, warn)
         return _joined(found, scores)
 
     return _run(inputs, warn, score())
+
+
+async def _plain_reward(inputs: Inputs, rewards: WeightedRewards, reply: str) -> dict[str, Any]:
+    """Score a reply to the first prompt of a set without an environment."""
+    ids = inputs.codec.encode_prompt(inputs.prompts(1)[0].text)
+    return await _reward(inputs, rewards, inputs.codec.as_sampled(reply, ids))
 
 
 def _joined(found: dict[str, Any], by_set: Sequence[dict[str, Any]]) -> dict[str, Any]:
@@ -230,33 +237,36 @@ def _refuse_without_the_model() -> NoReturn:
 async def _episodes(
     inputs: Inputs, replies_of: Replies, warn: Warn, *, replays: bool = False
 ) -> dict[str, Any]:
-    """Play each set's first prompt, and score the episodes."""
-    played = []
+    """Play the first prompt of each set that has an environment, and score those of all sets."""
+    played: dict[str, tuple[EnvironmentEpisode, str | None]] = {}
     async with open_environment(
         inputs.resolved, inputs.context, inputs.codec, warn, waits=False
-    ) as environment:
-        assert environment is not None
-        for name, view in inputs.by_set.items():
-            replies = replies_of(view)
+    ) as environments:
+        assert environments is not None
+        for name, environment in environments.by_set.items():
+            replies = replies_of(view := inputs.by_set[name])
             with naming_set(name):
                 episode = await preview_episode.play(view, environment, replies)
             repeats = replays and replies and environment.pool.recovery == "replay"
-            difference = await preview_episode.replay(episode, warn) if repeats else None
-            played.append((view, replies, episode, difference))
-    _, replies, first, _ = played[0]
-    start = first.state.start
-    assert start is not None
-    found = _facts(replace(inputs, start=start), warn) | {"tools": start.tools}
-    if not replies:
-        return found
-    async with inputs.rewards(inputs.resolved, warn, environment.rewards) as rewards:
-        by_set = [
-            preview_episode.episode_facts(view, episode, replies)
-            | {"replay_difference": difference}
-            | await _reward(view, rewards, episode.response(), episode)
-            for view, replies, episode, difference in played
-        ]
-    return _joined(found, by_set)
+            played[name] = episode, await preview_episode.replay(episode, warn) if repeats else None
+    starts = {name: start for name, (each, _) in played.items() if (start := each.state.start)}
+    found = _facts(replace(inputs, starts=starts), warn)
+    by_set: dict[str, dict[str, Any]] = {name: {} for name in inputs.by_set}
+    for name, start in starts.items():
+        by_set[name]["tools"] = start.tools
+    if any(map(replies_of, inputs.by_set.values())):
+        async with inputs.rewards(inputs.resolved, warn, environments.rewards) as rewards:
+            for name, view in inputs.by_set.items():
+                if name not in played:
+                    by_set[name] |= await _plain_reward(view, rewards, replies_of(view)[-1])
+                    continue
+                episode, difference = played[name]
+                by_set[name] |= preview_episode.episode_facts(view, episode, replies_of(view))
+                by_set[name] |= {"replay_difference": difference}
+                by_set[name] |= await _reward(view, rewards, episode.response(), episode)
+            if len(played) < len(by_set):
+                await inputs.check_reward(rewards, warn)
+    return _joined(found, list(by_set.values()))
 
 
 def _facts(inputs: Inputs, warn: Warn) -> dict[str, Any]:
@@ -308,7 +318,7 @@ def _mixture_facts(inputs: Inputs) -> dict[str, Any]:
         return {}
     rewards, sets = set_rewards(inputs.resolved.sections), []
     for name, each in inputs.dataset.sets.items():
-        (first,) = inputs.by_set[name].prompts(1)
+        (first,), own = inputs.by_set[name].prompts(1), inputs.resolved.sections.of_set(name)
         sets.append(
             {
                 "name": name,
@@ -317,6 +327,11 @@ def _mixture_facts(inputs: Inputs) -> dict[str, Any]:
                 "share": inputs.dataset.shares.share(name),
                 "source": each.data.describe(),
                 "functions": rewards[name].specs,
+                "environment": own.environment.agent
+                or own.environment.factory
+                or own.environment.tools,
+                "prompt_limit": own.rollout.max_prompt_tokens,
+                "response_limit": own.rollout.max_response_tokens,
                 "prompt": first.text,
                 "answer": first.to_json()["answer"],
             }
@@ -362,7 +377,8 @@ def _image_facts(inputs: Inputs) -> dict[str, Any]:
 
 
 def _set_facts(inputs: Inputs) -> list[dict[str, Any]]:
-    rollout, lengths = inputs.resolved.sections.rollout, inputs.held_out_lengths
+    config, lengths = inputs.resolved.sections, inputs.held_out_lengths
+    limits = {t.name: config.of_set(t.data_set).rollout for t in config.data.evaluation_sets}
     return [
         {
             "name": each.name,
@@ -374,6 +390,7 @@ def _set_facts(inputs: Inputs) -> list[dict[str, Any]]:
             "answer": each.prompts[0].answer if each.prompts else None,
         }
         for each in inputs.held_out
+        for rollout in [limits.get(each.name, config.rollout)]
     ]
 
 

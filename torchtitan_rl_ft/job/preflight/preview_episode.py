@@ -37,7 +37,7 @@ async def play(
     inputs: Inputs, environment: JobEnvironment, replies: Sequence[str]
 ) -> EnvironmentEpisode:
     """On the first row. Without replies, the episode is only reset. Raises ConfigError."""
-    resolved, (prompt,) = inputs.resolved, inputs.prompts(1)
+    resolved, (prompt,) = inputs.own, inputs.prompts(1)
     section = resolved.sections.environment
     overrides = [
         Override("environment.max_turns", min(section.max_turns, len(replies))),
@@ -81,7 +81,7 @@ def episode_facts(
     played, turns = episode.transcript, episode.state.turns
     rows = [_row_facts(row) for row in episode.rows]
     assert played is not None
-    more_allowed = len(replies) < inputs.resolved.sections.environment.max_turns
+    more_allowed = len(replies) < inputs.own.sections.environment.max_turns
     return {
         "turns": [_turn_facts(turn, inputs.codec) for turn in turns],
         "outcome": "unfinished"

@@ -51,7 +51,7 @@ def _needed(job: Resolved) -> int:
 
     rollout = job.sections.rollout
     # What an environment adds to a prompt, such as its tools, is not known before it runs.
-    added = rollout.max_prompt_tokens // 2 if job.sections.environment.key else 0
+    added = rollout.max_prompt_tokens // 2 if job.sections.environments else 0
     room = job.with_prompt_limit(sys.maxsize // 2, "").get(KEY)
     if room == rollout.max_prompt_tokens or (added and job.origins[KEY].source is Source.CHOSEN):
         return 0

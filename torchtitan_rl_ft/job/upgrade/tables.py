@@ -48,6 +48,10 @@ def _workers_got_json(stored: Stored) -> bool:
 ADDED: dict[str, Callable[[Stored], Any]] = {
     "data.guess_text": lambda stored: bool(stored["data.path"]),
     "data.lenient": lambda stored: bool(stored["data.path"]),
+    "data.hold_out_by_row": lambda stored: bool(
+        (stored["environment.factory"] or stored["environment.agent"])
+        and (stored["data.path"] or ("data.sets" in stored and stored["data.sets"]))
+    ),
     "rollout.drop_long_prompts": lambda stored: True,
     "rl.clip_against": _clip_against,
     "rl.judge_by": lambda stored: "sum" if stored["rl.dynamic_sampling"] else "",

@@ -43,10 +43,13 @@ def prompt_digests(job: Resolved, step: int, series: int) -> dict[str, str]:
     if sets and len(known) == len(sets):
         known[""] = [row for rows in sets.values() for row in rows]
     # An environment makes the task out of a row.
-    environment = job.sections.environment
-    task = _digest([environment.key and job.get(environment.key), environment.options])
+    config, tasks = job.sections, {}
+    for table in config.data.evaluation_sets:
+        own = config.of_set(table.data_set).environment
+        tasks[table.name] = _digest([own.agent or own.factory or own.tools, own.options])
+    of_all = b"".join(sorted(set(tasks.values())))
     return {
-        name: hashlib.sha256(b"".join([task, *sorted(rows)])).hexdigest()
+        name: hashlib.sha256(b"".join([tasks.get(name, of_all), *sorted(rows)])).hexdigest()
         for name, rows in known.items()
     }
 

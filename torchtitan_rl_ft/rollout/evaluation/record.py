@@ -153,7 +153,14 @@ def _details(
         "tokens/mean": _mean(tokens),
         "tokens/median": statistics.median(tokens) if tokens else None,
         "tokens/max": max(tokens, default=None),
-        "max_response_tokens": config.rollout.response_limit(held_out=True),
+        "max_response_tokens": max(
+            (
+                config.of_set(p.data_set).rollout.response_limit(held_out=True)
+                for s in sets
+                for p in s.prompts[:1]
+            ),
+            default=config.rollout.response_limit(held_out=True),
+        ),
     }
 
 

@@ -25,6 +25,7 @@ from torchtitan_rl_ft.config.derived.plugin_spec import PluginSpec
 from torchtitan_rl_ft.config.derived.set_rewards import job_reward_specs, set_rewards
 from torchtitan_rl_ft.config.markers import SHAPES_SCORES
 from torchtitan_rl_ft.config.schema.keys import load_schema
+from torchtitan_rl_ft.config.sections.data import CODE_KEYS
 from torchtitan_rl_ft.task.plugins import kept_code, loading
 from torchtitan_rl_ft.task.plugins.protocols import Prompt
 from torchtitan_rl_ft.task.plugins.typed_json import UnsupportedValue, plain
@@ -58,6 +59,11 @@ ENVIRONMENT_KEYS = (
 )
 """Stored digests hold these values in this order, so both lists are final. Any other key that is
 marked `SHAPES_SCORES` counts once it leaves its default."""
+
+SET_KEYS_THAT_SCORE = (
+    *("options", "max_calls", "max_observation_tokens", "max_reply_tokens", "max_turns"),
+    "max_response_tokens",
+)
 
 
 def series_of(resolved: Resolved, prompts: Sequence[Prompt]) -> int:
@@ -127,8 +133,13 @@ def settings_of(resolved: Resolved, defaults: Mapping[str, Any]) -> list[Any]:
         values += [sets, config.export.best_set]
     for table, reward in zip(config.data.sets, set_rewards(config).values(), strict=False):
         values.append((table.name, table.system_prompt, table.ignore_columns, reward.weights))
+        if (own := table.own(SET_KEYS_THAT_SCORE)) or table.factory:
+            is_id = not environment.of_set(table).plugins  # or a URL
+            values.append(json.dumps([own, is_id and table.factory], sort_keys=True))
+        if table.own(CODE_KEYS):  # `scoring_of` has the code, but not which set runs it
+            values.append([PluginSpec.parse(s).name for _, s in environment.of_set(table).plugins])
     values += config.rl.judges
-    if environment.key:
+    if config.environments:
         values += map(resolved.get, ENVIRONMENT_KEYS)
         values.append(json.dumps(environment.options, sort_keys=True))
         if not environment.plugins:  # an id or a URL
@@ -154,7 +165,7 @@ def judges_of(resolved: Resolved) -> Models | None:
     """The `frozen_models` that scores may depend on, if any. The user's rewards and any
     environment can ask each of them, even a teacher. Built-in rewards ask none."""
     specs = map(PluginSpec.parse, plugins_of(resolved))
-    can_ask = resolved.sections.environment.key or not all(map(loading.is_built_in, specs))
+    can_ask = resolved.sections.environments or not all(map(loading.is_built_in, specs))
     return (frozen_models(resolved) or None) if can_ask else None
 
 
@@ -165,7 +176,7 @@ def frozen_models(resolved: Resolved) -> Models:
 
 
 def plugins_of(resolved: Resolved) -> list[str]:
-    plugins = [spec for _, spec in resolved.sections.environment.plugins]
+    plugins = [spec for _, spec in resolved.sections.environment_plugins]
     return [*job_reward_specs(resolved.sections), *plugins]
 
 

@@ -80,6 +80,8 @@ def evaluation_sets(
     for each in _requested(source, config, request) if request else held_out_sets(source, config):
         if not config.data.has_rows:
             require_text(each.prompts, codec)
+        if each.prompts:
+            limit = config.of_set(each.prompts[0].data_set).rollout.max_prompt_tokens
         fits = [len(codec.encode_prompt(p.text)) <= limit for p in each.prompts]
         if not (drops or all(fits)):
             name = describe_prompt(each.prompts[fits.index(False)])

@@ -14,10 +14,12 @@ from torchtitan_rl_ft.base.run_format import from_upgrade
 from torchtitan_rl_ft.config.sections.data import ALL_PROMPTS, held_out_count
 from torchtitan_rl_ft.task.data import pass_rates
 from torchtitan_rl_ft.task.data.dataset import Dataset
+from torchtitan_rl_ft.task.data.messages import has_question
 from torchtitan_rl_ft.task.data.opening import OpenedSet
 from torchtitan_rl_ft.task.data.overlap import KEY as SAME_QUESTION
 from torchtitan_rl_ft.task.data.overlap import rows_that_ask
 from torchtitan_rl_ft.task.data.records import DataError
+from torchtitan_rl_ft.task.data.scan import prompt_hash
 from torchtitan_rl_ft.task.data.used_questions import Rows, UsedQuestions
 
 logger = logging.getLogger(__name__)
@@ -57,7 +59,6 @@ class HoldOut:
     Args:
         opened: The set's data.
         eval_prompts: The most prompts in an evaluation set that names no number of its own.
-        whole_rows: Whether an environment gets each row.
         earlier: What the run's earlier stages have trained on is not evaluated, and what they have
             held out is not trained on.
         first_index: The `Prompt.index` of the set's first row.
@@ -75,25 +76,26 @@ class HoldOut:
         self,
         opened: OpenedSet,
         eval_prompts: int,
-        whole_rows: bool,
         earlier: UsedQuestions,
         first_index: int,
     ) -> None:
-        self._data, self._config, self._whole_rows = opened.train, opened.config, whole_rows
+        self._data, self._config, self._whole_rows = opened.train, opened.config, opened.whole_rows
         self.chosen: dict[str, np.ndarray] = {}
         self.asked: list[Asked] = []
         self.asking_rows = 0
         self._trains = opened.table.weight != 0
         self.warnings: list[str] = []
         tasks, count = self._data.entries["prompt"], len(self._data)
+        self._by_question = self._config.same_question != "prompt"
         self.copies = self._has_only_copies()
         if self.copies:
             # The rows are copies with the same prompt hash, so give each its own id instead. NumPy
             # guarantees that RandomState's numbers never change, so every job holds out the
             # same rows.
             tasks = np.random.RandomState(0).permutation(count)
+        elif self._data in opened.evaluation.values():
+            tasks = self._tasks(self._data, 1 / (self._config.eval_fraction or 1))
         self._earlier, self._first_index = earlier, first_index
-        self._by_question = self._config.same_question != "prompt"
         self._held_out = earlier.has_held_out(self.rows(np.arange(count)), self._by_question)
         for table in opened.tables:
             data, limit = opened.evaluation[table.name], table.prompts or eval_prompts
@@ -109,8 +111,10 @@ class HoldOut:
                         f"{data.name}: the evaluation leaves out {left_out:,} of {len(data):,} "
                         "rows, because an earlier stage has trained on them"
                     )
-                own = count + every if self.copies else data.entries["prompt"][every]
-                chosen = every if limit == ALL_PROMPTS else every[_distinct_rows(own, limit)]
+                chosen = every
+                if limit != ALL_PROMPTS:
+                    own = count + every if self.copies else self._tasks(data, limit)[every]
+                    chosen = every[_distinct_rows(own, limit)]
                 self.asked.append(Asked(data, every))
             self.chosen[table.name] = chosen
 
@@ -118,6 +122,28 @@ class HoldOut:
         """These rows of `data`, which is the training data by default."""
         is_copy = self.copies and data in (None, self._data)
         return Rows(data or self._data, rows, self._first_index if is_copy else None)
+
+    def _tasks(self, data: Dataset, enough: float) -> np.ndarray:
+        """The hash by which a row is chosen for an evaluation that needs `enough` tasks.
+
+        It is that of the prompt, so that a job with and one without an environment hold out the
+        same rows. Only if the prompts do not tell an environment's tasks apart is it the row's.
+        """
+        stored = data.entries["prompt"]
+        if not self._whole_rows or self._config.hold_out_by_row:
+            return stored
+        prompts = np.empty_like(stored)
+        for i in range(len(data)):
+            if not has_question((row := data[i]).prompt):
+                return stored
+            prompts[i] = prompt_hash(row.system_prompt, row.prompt)
+        different = len(np.unique(prompts))
+        repeats = different < len(np.unique(stored))
+        return (
+            stored
+            if repeats and (different < round(enough, 6) or not self._by_question)
+            else prompts
+        )
 
     def _untrained(self, every: Rows) -> np.ndarray:
         """Return the rows that no earlier stage has trained on. Raises DataError if none is."""

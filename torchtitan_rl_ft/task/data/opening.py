@@ -20,6 +20,7 @@ from torchtitan_rl_ft.config.derived.plugin_spec import CODE
 from torchtitan_rl_ft.config.derived.set_rewards import reward_of
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.sections.data import SET_KEYS, DataSection, EvalSet, TrainSet, paths_of
+from torchtitan_rl_ft.config.sections.environment import EnvironmentSection
 from torchtitan_rl_ft.config.sections.rl import RLSection
 from torchtitan_rl_ft.task.data import snapshot
 from torchtitan_rl_ft.task.data.dataset import Dataset
@@ -52,6 +53,9 @@ class OpenedSet(NamedTuple):
     evaluation: dict[str, Dataset]
     """By the names of `tables`. A set that this job holds out has `train`."""
 
+    whole_rows: bool
+    """Whether an environment gets each row, so that no column has to be a prompt."""
+
     @property
     def datasets(self) -> list[Dataset]:
         return list(dict.fromkeys([self.train, *self.evaluation.values()]))
@@ -61,7 +65,7 @@ def open_datasets(
     data: DataSection,
     rl: RLSection,
     evaluates: bool,
-    whole_rows: bool,
+    environment: EnvironmentSection,
     state: Any,
     inputs: Path | None,
     text_model: bool,
@@ -74,7 +78,7 @@ def open_datasets(
         data: The `[data]` section.
         rl: The `[rl]` section, whose rewards may need tests in each row.
         evaluates: Whether to open the evaluation sets too.
-        whole_rows: Whether an environment gets each row, so that no column has to be a prompt.
+        environment: The `[environment]` section.
         state: The stored position of a resumed run, or None.
         inputs: The folder with the job's own copies of the data, or None.
         text_model: Whether the model is known to take no images.
@@ -83,7 +87,6 @@ def open_datasets(
     read_any = partial(
         _open,
         commits=_commits(data, state),
-        whole_rows=whole_rows,
         inputs=inputs,
         text_model=text_model,
         among=len(data.training_sets),
@@ -95,11 +98,12 @@ def open_datasets(
         specs = reward_of(rl, table).specs
         if specs == [CODE] and not config.answer_key:
             config = replace(config, answer_key=NO_COLUMN)
-        read = partial(read_any, with_tests=CODE in specs)
+        whole_rows = environment.of_set(table).sets_task
+        read = partial(read_any, with_tests=CODE in specs, whole_rows=whole_rows)
         with naming_set(table.name):
             train = read(config, SplitChoice(config.split))
         sets = {t.name: _open_set(config, t, train, read) for t in tables}
-        opened.append(OpenedSet(table, config, train, tables, sets))
+        opened.append(OpenedSet(table, config, train, tables, sets, whole_rows))
     return opened
 
 

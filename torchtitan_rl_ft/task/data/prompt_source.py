@@ -110,14 +110,14 @@ class DatasetSource:
 
     def _read(self, state: Any, inputs: Path | None) -> None:
         """Open the data, collect its warnings, and split it into training and evaluation rows."""
-        data, context, whole_rows = self._config, self._context, self._environment.sets_task
+        data, context = self._config, self._context
         evaluates, text_model = bool(self._eval_prompts), is_text_model(context.model_path)
         try:
             opened = open_datasets(
                 data,
                 self._rl,
                 evaluates,
-                whole_rows,
+                self._environment,
                 state,
                 inputs,
                 text_model,
@@ -194,13 +194,13 @@ class DatasetSource:
 
         Raises DataError.
         """
-        whole_rows, context = self._environment.sets_task, self._context
+        context = self._context
         earlier = UsedQuestions.read(self._stages, self.stage.earlier)
         firsts = list(accumulate((len(each.train) for each in opened[:-1]), initial=0))
         hold_outs = []
         for each, first in zip(opened, firsts, strict=True):
             with naming_set(each.table.name):
-                hold_outs.append(HoldOut(each, self._eval_prompts, whole_rows, earlier, first))
+                hold_outs.append(HoldOut(each, self._eval_prompts, earlier, first))
         questions = Questions([asked for each in hold_outs for asked in each.asked])
         positions = positions_of(state)
         for each, hold_out, first in zip(opened, hold_outs, firsts, strict=True):
@@ -208,7 +208,7 @@ class DatasetSource:
             with naming_set(name):
                 rows = hold_out.training_rows(questions, positions.get(name))
             renderer, epoch = self._renderer.of_set(name), self.stage.first_epoch
-            yield TrainingSet(each, hold_out, rows, first, renderer, context, whole_rows, epoch)
+            yield TrainingSet(each, hold_out, rows, first, renderer, context, epoch)
 
     def row(self, index: int) -> Prompt:
         """Return the row at `index`, in file order, as a prompt.
@@ -373,9 +373,7 @@ class DatasetSource:
         name, template = own.table.name, own.config.prompt_template
         built_in = {*BUILT_IN_REWARDS, *BUILT_IN_REWARDS.values()} - {CODE}
         compared = not built_in.isdisjoint(reward_of(self._rl, own.table).specs)
-        checks = TaskChecks(
-            own.config, self._context.model_path, self._environment.sets_task, compared
-        )
+        checks = TaskChecks(own.config, self._context.model_path, own.whole_rows, compared)
         alike = [d for s in opened if s.config.prompt_template == template for d in s.datasets]
         with naming_set(name):
             found = checks.run(own.train, own.evaluation, alike)

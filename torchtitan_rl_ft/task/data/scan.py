@@ -273,11 +273,11 @@ class _Scan:
             self._source.columns.update(dict.fromkeys(row))
             self.columns.update(row)
         system, whole_rows = self.layout.system_prompt(row), self._options.whole_rows
-        whole = question = _prompt_hash(system, prompt)
+        whole = question = prompt_hash(system, prompt)
         if (system or not isinstance(prompt, str)) and (not whole_rows or has_question(prompt)):
             last = last_question(prompt)
             marks = () if self.layout.images is None else map(str, marks_in(str(prompt)))
-            question = _prompt_hash("".join(m for m in marks if m not in last["content"]), [last])
+            question = prompt_hash("".join(m for m in marks if m not in last["content"]), [last])
         if whole_rows:
             values = {column: value for column, value in row.items() if value is not None}
             whole = xxhash.xxh3_64_intdigest(msgspec.json.encode(values, order="sorted"))
@@ -356,7 +356,7 @@ def _bad_row_report(name: str, scans: list[_Scan], options: ReadOptions) -> list
     raise DataError("\n".join([*problems, f"{name}: {advice}"]))
 
 
-def _prompt_hash(system: str, prompt: str | Messages) -> int:
+def prompt_hash(system: str, prompt: str | Messages) -> int:
     """Equal for the same words as text or as messages, whatever white space surrounds them.
     It selects the held-out rows, so a change would keep stored runs from resuming."""
     parts = [prompt.strip()] if isinstance(prompt, str) else [m["content"].strip() for m in prompt]

@@ -41,7 +41,6 @@ class TrainingSet:
         first_index: The `Prompt.index` of the set's first row.
         renderer: Has the set's keys.
         context: The job's seed and model folder.
-        whole_rows: Whether an environment gets each row.
         first_epoch: That of the run's stage.
     """
 
@@ -53,13 +52,12 @@ class TrainingSet:
         first_index: int,
         renderer: Renderer,
         context: PluginContext,
-        whole_rows: bool,
         first_epoch: int,
     ) -> None:
         self.opened, self.hold_out, self.train_rows = opened, hold_out, train_rows
         self.name, self.data, self._config = opened.table.name, opened.train, opened.config
         self.indices = range(first_index, first_index + len(self.data))
-        self.renderer, self._whole_rows = renderer, whole_rows
+        self.renderer, self._whole_rows = renderer, opened.whole_rows
         has_images = any(data.pack for data in opened.datasets)
         self._vision = vision_of(context.model_path) if has_images else None
         size = max(1, len(train_rows))  # a set with the weight 0 has none, and is never visited

@@ -13,7 +13,7 @@ import hashlib
 import logging
 import os
 import shutil
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -423,7 +423,11 @@ class EnvironmentPool:
 
     @classmethod
     async def open(
-        cls, resolved: Resolved, warn: Callable[[str], None], step: Callable[[], int] = lambda: 0
+        cls,
+        resolved: Resolved,
+        warn: Callable[[str], None],
+        step: Callable[[], int] = lambda: 0,
+        rewards: Sequence[str] | None = None,
     ) -> EnvironmentPool:
         """Create a pool, and check that a worker can import and construct the environment.
 
@@ -431,6 +435,7 @@ class EnvironmentPool:
             resolved: The job's configuration.
             warn: Shows a warning to the user.
             step: Returns the last committed training step, which reward functions can read.
+            rewards: The specs of the rewards of its episodes. By default, all of the job's.
 
         Raises:
             ConfigError: The environment cannot be loaded, or does not suit the configuration.
@@ -443,7 +448,8 @@ class EnvironmentPool:
                 pool._gate = Gate(pool._config.endpoint_address)
                 pool._setup.gate = pool._gate.address
             try:
-                await pool._probe(list(dict.fromkeys(job_reward_specs(resolved.sections))))
+                specs = job_reward_specs(resolved.sections) if rewards is None else rewards
+                await pool._probe(list(dict.fromkeys(specs)))
             except (WorkerDied, WorkerTimeout, OSError) as e:
                 if isinstance(e, WorkerRefused):
                     logger.info("the environment failed to load:\n%s", e.failure.traceback)

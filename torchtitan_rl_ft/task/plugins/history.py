@@ -27,7 +27,7 @@ RUN_SHARE = 0.01
 
 def code_fingerprint(sections: Sections) -> str:
     """Return a digest of the job's rewards, filter and environment."""
-    environment = [spec for _, spec in sections.environment.plugins]
+    environment = [spec for _, spec in sections.environment_plugins]
     return loading.fingerprint([*job_reward_specs(sections), sections.rl.filter, *environment])
 
 

@@ -183,7 +183,7 @@ async def open_rewards(
     warn: Callable[[str], None],
     step: Callable[[], int] = lambda: 0,
     *,
-    given: Collection[str] = (),
+    given: Collection[str] | Mapping[str, Collection[str]] = (),
     turn: asyncio.Lock | None = None,
     epochs_per_step: float = 0.0,
     images: Path | None = None,
@@ -195,7 +195,8 @@ async def open_rewards(
         context: The argument for the constructors of reward classes.
         warn: Shows the user advice about the functions.
         step: Returns the last committed step, which functions of some frameworks receive.
-        given: The specs that the environment's workers compute. They are not loaded here.
+        given: The specs that the environment's workers compute, for all sets or by set. They are
+            not loaded here.
         turn: The environment's `reward_turn`, if its workers compute rewards.
         epochs_per_step: The share of the data that one step uses, or 0 if that is unknown.
         images: The folder with the data's images, if it has any.
@@ -204,8 +205,8 @@ async def open_rewards(
         ConfigError: A function cannot be imported or called.
     """
     rl = resolved.sections.rl
-    wanted, extra = set_rewards(resolved.sections), [ENVIRONMENT] * (ENVIRONMENT in given)
-    specs = job_reward_specs(resolved.sections)
+    wanted = set_rewards(resolved.sections)
+    hosted = {n: given.get(n, ()) if isinstance(given, Mapping) else given for n in wanted}
     settings = WorkerSettings(
         timeout_s=rl.reward_timeout_s,
         workers=rl.reward_workers or 1,
@@ -220,24 +221,27 @@ async def open_rewards(
         images=images,
         turn=turn or reward_turn(rl),
     )
-    to_load = [spec for spec in dict.fromkeys(specs) if spec not in given]
+    to_load = list({s: None for n, own in wanted.items() for s in own.specs if s not in hosted[n]})
     if CODE in to_load:
         await asyncio.to_thread(require_sandbox, limits_of(rl))
     pools = [RewardWorkers(s, context, own) for s, own in _pools(to_load, resolved, settings)]
-    conventions = dict.fromkeys(given, ENVIRONMENT)
+    loaded: dict[str, str] = {}
     async with contextlib.AsyncExitStack() as stack:
         for pool in pools:
             stack.push_async_callback(pool.close)
             await pool.start()
-            conventions |= pool.conventions
+            loaded |= pool.conventions
         stack.pop_all()
     shared = functools.cache(RewardSet)
     by_set = {}
     for name, own in wanted.items():
+        extra = [ENVIRONMENT] * (ENVIRONMENT in hosted[name])
+        conventions = loaded | dict.fromkeys(hosted[name], ENVIRONMENT)
+        called_here = [spec for spec in dict.fromkeys(own.specs) if spec not in hosted[name]]
         every, weights = [*own.specs, *extra], [*own.weights, *[1.0] * len(extra)]
         weighted = zip(term_names(every), every, weights, strict=True)
         terms = [Term(called, spec, conventions[spec], w) for called, spec, w in weighted]
-        used = ((p, tuple(s for s in dict.fromkeys(own.specs) if s in p.specs)) for p in pools)
+        used = ((p, tuple(s for s in called_here if s in p.specs)) for p in pools)
         sets = [shared(pool, some) for pool, some in used if some]
         by_set[name] = WeightedRewards(terms, sets, optional=bool(rl.teacher) and not own.specs)
     if not resolved.sections.data.sets:

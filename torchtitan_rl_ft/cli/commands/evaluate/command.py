@@ -143,7 +143,7 @@ def _prepare(
     if (held_out or draft) and (of_run or args.step):
         stages.hand_to_evaluation(run.run_folder, RunFolder(folder))
     job = evaluating(run, folder, typed, held_out=held_out)
-    if of_run and not run.sections.environment.key:  # the run may have unused keys of that section
+    if of_run and not run.sections.environments:  # the run may have unused keys of that section
         job = job.with_overrides([Override("environment.factory", "")])
     if args.step or (of_run and args.step is None and not is_named):
         scored = model.checkpoint(run, job, args.step, moved=KEY in typed)

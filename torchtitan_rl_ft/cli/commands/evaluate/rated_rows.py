@@ -218,9 +218,9 @@ def _read_back(
     )
     sections = inputs.resolved.sections
     rl = replace(sections.rl, reward=reward_of(sections.rl, own.opened.table).specs)
-    whole_rows = sections.environment.sets_task
+    environment = sections.environment.of_set(own.opened.table)
     text_model = is_text_model(inputs.context.model_path)
-    copy = open_datasets(config, rl, False, whole_rows, None, None, text_model)[0].train
+    copy = open_datasets(config, rl, False, environment, None, None, text_model)[0].train
     try:
         require_same(data, rows, copy)
     finally:

@@ -26,7 +26,7 @@ _EDITS_SEARCH = re.compile(rb"sys\.path|from sys import|addsitedir|meta_path|chd
 
 
 def findings(start: Start) -> Iterator[Finding]:
-    plan, environment = start.plan, start.job.sections.environment
+    plan, environments = start.plan, start.job.sections.environments.values()
     files = (start.code or user_code.read(start.job)).files
     if any(map(_EDITS_MODULES.search, files.values())):
         return
@@ -36,11 +36,13 @@ def findings(start: Start) -> Iterator[Finding]:
     later = [*search, *map(os.path.dirname, files)]
     for key, specs in user_code.plugins(start.job).items():
         is_loss = key == "rl.loss_function"
-        is_id = key == "environment.factory" and split_library(environment.factory)[0]
+        is_id = key == "environment.factory" and any(
+            split_library(each.factory)[0] for each in environments
+        )
         replaced = key == "rl.data_source" and start.job.sections.data.has_rows
         if is_id or replaced or not (plan.trainers.count if is_loss else plan.generates):
             continue
-        elsewhere = plan.on_cluster if is_loss else environment.python
+        elsewhere = plan.on_cluster if is_loss else any(each.python for each in environments)
         unknown = elsewhere or any(map(_EDITS_SEARCH.search, files.values()))
         for spec in (s for s in specs if s.is_file or not (s.is_object or unknown)):
             with contextlib.suppress(OSError, SyntaxError, ValueError, RecursionError):

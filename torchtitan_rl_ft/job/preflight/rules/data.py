@@ -73,7 +73,7 @@ def data_section(job: CheckedJob) -> Iterator[str]:
             "rl.data_source",
             data.source_key,
         )
-    for key in ("data.lenient", "data.guess_text"):
+    for key in ("data.lenient", "data.guess_text", "data.hold_out_by_row"):
         is_chosen = job.resolved.get(key) and job.resolved.origins[key].is_users
         if is_chosen and not holds_run(job.resolved):
             yield job.broken("only a stored run that began with this key has it; remove it", key)

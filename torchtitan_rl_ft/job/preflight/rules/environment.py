@@ -5,15 +5,19 @@ from __future__ import annotations
 import json
 import os
 import re
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from dataclasses import replace
 
 from torchtitan_rl_ft.base.host.address import is_address
 from torchtitan_rl_ft.config.derived.plugin_spec import PluginSpec
 from torchtitan_rl_ft.config.markers import NO_CREDENTIALS
 from torchtitan_rl_ft.config.schema.keys import load_schema
+from torchtitan_rl_ft.config.sections.data import CODE_KEYS, ENVIRONMENT_KEYS, LIMIT_KEYS
 from torchtitan_rl_ft.config.sections.environment import EnvironmentSection
 from torchtitan_rl_ft.job.preflight.rules.engines import NO_SECRETS
 from torchtitan_rl_ft.job.preflight.rules.job import CheckedJob, Mistake, is_url
+
+Rule = Callable[[CheckedJob], Iterator[str]]
 
 TOOLS, FACTORY, AGENT = "environment.tools", "environment.factory", "environment.agent"
 IGNORE = "environment.replay_ignore"
@@ -31,21 +35,61 @@ _CREDENTIAL = re.compile(
 
 
 def problems(job: CheckedJob) -> Iterator[str]:
-    if secrets := list(_secrets(job)):  # other messages would repeat them
-        yield from secrets
-    elif _plays(job):
-        for rule in (_conflicts, _names, _patterns, _interpreter, _address):
-            yield from rule(job)
+    if secrets := [
+        *_secrets(job),
+        *_of_each_set(job, _secrets),
+    ]:  # other messages would repeat them
+        yield from dict.fromkeys(secrets)
+        return
+    yield from _of_each_set(job, _own_keys)
+    if _plays(job):
+        for rule in (_conflicts, _names, _patterns, _interpreter):
+            yield from _of_each_environment(job, rule)
+        yield from _address(job)
+
+
+def _of_each_set(job: CheckedJob, rule: Rule) -> Iterator[str]:
+    """Apply `rule` to each set that has an environment key or a token limit of its own."""
+    for table in job.resolved.sections.data.sets:
+        if (own := job.resolved.of_set(table.name)) is not job.resolved:
+            yield from (f"data set {table.name}: {t}" for t in rule(replace(job, resolved=own)))
+
+
+def _of_each_environment(job: CheckedJob, rule: Rule) -> Iterator[str]:
+    def if_any(each: CheckedJob) -> Iterator[str]:
+        return rule(each) if each.resolved.sections.environment.key else iter(())
+
+    yield from (shared := list(if_any(job)))
+    yield from (text for text in _of_each_set(job, if_any) if not text.endswith(tuple(shared)))
+
+
+def _own_keys(job: CheckedJob) -> Iterator[str]:
+    yield from job.declared_ranges("environment")
+    yield from job.positive("rollout", *LIMIT_KEYS)
+
+
+def _unused_by_sets(job: CheckedJob) -> Iterator[Mistake]:
+    config, origin = job.resolved.sections, job.resolved.origins["data.sets"]
+    for i, table in enumerate(config.data.sets):
+        for key in () if table.name in config.environments else table.own(ENVIRONMENT_KEYS):
+            remedy = "give the set tools, a factory or an agent, or remove it"
+            yield Mistake(
+                f"data.sets[{i}].{key} ({origin}) has no effect: {remedy}", ("data.sets",)
+            )
+    key = config.environment.key
+    if key and config.data.sets and all(table.own(CODE_KEYS) for table in config.data.sets):
+        yield job.mistake("every set of data.sets has its own environment; remove this one", key)
 
 
 def mistakes(job: CheckedJob) -> Iterator[Mistake]:
     resolved = job.resolved
-    section, default = resolved.sections.environment, EnvironmentSection()
+    default = EnvironmentSection()
     if _plays(job) and not (resolved.sections.data.has_rows or resolved.is_set("rl.data_source")):
         rule = "tools bring no prompts, so the job would train on sorting digits; set data.path"
         yield job.mistake(rule, TOOLS, "data.path")
+    yield from _unused_by_sets(job)
     # An empty value from the user turns a file's environment off.
-    if not (section.key or any(map(resolved.given, (TOOLS, FACTORY, AGENT)))):
+    if not (resolved.sections.environments or any(map(resolved.given, (TOOLS, FACTORY, AGENT)))):
         for key in EnvironmentSection.__dataclass_fields__:
             path = f"environment.{key}"
             used = key in ("tools", "error_reward", "timeout_reward", "outage_timeout_s")
@@ -59,7 +103,7 @@ def mistakes(job: CheckedJob) -> Iterator[Mistake]:
 
 def warnings(job: CheckedJob) -> Iterator[str]:
     if _plays(job):
-        yield from _limits(job)
+        yield from _of_each_environment(job, _limits)
 
 
 def _plays(job: CheckedJob) -> bool:
@@ -135,8 +179,12 @@ def _address(job: CheckedJob) -> Iterator[str]:
         return
     if not is_address(section.endpoint_address):
         yield job.broken('write HOST:PORT, such as "172.17.0.1:8300" or "0.0.0.0:8300"', path)
-    elif not section.has_endpoint:
-        yield job.broken("only an agent has an endpoint; remove the address", path, section.key)
+    elif not any(each.has_endpoint for each in job.resolved.sections.environments.values()):
+        yield job.broken(
+            "only an agent has an endpoint; remove the address",
+            path,
+            *[section.key] * bool(section.key),
+        )
 
 
 def _limits(job: CheckedJob) -> Iterator[str]:

@@ -77,6 +77,10 @@ def algorithm(job: CheckedJob) -> Iterator[str]:
             "rl.overlong_buffer_tokens",
             "rollout.max_response_tokens",
         )
+    for table in job.resolved.sections.data.sets:
+        if 0 < (table.max_response_tokens or 0) < rl.overlong_buffer_tokens:
+            rule = f"overlong_buffer_tokens must be at most the max_response_tokens of {table.name}"
+            yield job.broken(rule, "rl.overlong_buffer_tokens")
     if rl.teacher:
         yield from _teacher(job)
 
@@ -108,7 +112,9 @@ def _teacher(job: CheckedJob) -> Iterator[str]:
 def plug_ins(job: CheckedJob) -> Iterator[str]:
     rl = job.resolved.sections.rl
     rewards = reward_specs(rl.reward)
-    is_optional = rl.teacher or job.resolved.sections.environment.sets_task
+    config = job.resolved.sections
+    users = [table for table in config.data.training_sets if table.reward == ""]
+    is_optional = rl.teacher or all(config.environment.of_set(t).sets_task for t in users)
     if not (rewards or is_optional):
         rewards = [""]
     yield from _plug_in(job, "rl.data_source", rl.data_source)
@@ -127,7 +133,8 @@ def plug_ins(job: CheckedJob) -> Iterator[str]:
     for i, table in enumerate(job.resolved.sections.data.sets):
         own, where = reward_of(rl, table), f"data.sets[{i}]"
         origin = job.resolved.origins["data.sets"]
-        for text in [] if table.reward == "" else own.specs or [""] * (not is_optional):
+        may_lack = rl.teacher or job.resolved.sections.environment.of_set(table).sets_task
+        for text in [] if table.reward == "" else own.specs or [""] * (not may_lack):
             if problem := _plug_in_problem(job, "rl.reward", text):
                 problem = problem.replace("rl.reward", "it", 1)
                 yield f"{where}.reward = {table.reward!r} ({origin}): {problem}"

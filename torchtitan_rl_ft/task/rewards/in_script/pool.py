@@ -64,7 +64,8 @@ class ScriptPool:
             with address(os.environ[HOST_ENV], SOCKET) as path:
                 connection.connect(path)
             self._channel = await Channel.open(connection)
-        request = {"load": self._setup, "cleanup_s": user_cleanup_s(self._close_timeout_s)}
+        request: dict[str, Any] = {"load": self._setup}
+        request["cleanup_s"] = user_cleanup_s(self._close_timeout_s)
         request["inputs"] = str(job_inputs() or "")
         try:
             greeting = await self._ask(request, START_TIMEOUT_S)

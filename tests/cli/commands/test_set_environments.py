@@ -1,0 +1,166 @@
+"""Each set of a mixture may have its own environment and token limits."""
+
+import json
+import sys
+from pathlib import Path
+
+import pytest
+from code_sandbox import HAS_SANDBOX, NO_SANDBOX
+from data_files import jsonl, sums, write
+from episode_hosts import CALLS, GAME, CallingModel
+from rollout_parts import Host, Running
+from support.tool_models import call_text, save_tool_model
+
+from torchtitan_rl_ft import cli
+from torchtitan_rl_ft.cli.api.overrides import Overrides
+from torchtitan_rl_ft.config.resolve import resolve
+from torchtitan_rl_ft.job import user_code
+from torchtitan_rl_ft.job.experiment import Experiment
+from torchtitan_rl_ft.job.preflight import checks
+from torchtitan_rl_ft.job.preflight.inputs import opened
+from torchtitan_rl_ft.rollout.evaluation.series import settings_of
+from torchtitan_rl_ft.rollout.judging import open_environment, open_scorer
+
+CODE = """
+class Paid:
+    def __init__(self, pay=5): self.pay = pay
+    def reset(self, **_): pass
+    def get_reward(self): return self.pay
+def one(prompt, response): return 1.0
+"""
+MATH = 'name = "math", path = "math.jsonl"'
+PAID = 'name = "paid", path = "other.jsonl", factory = "r.py:Paid"'
+TOOLS = 'name = "tools", path = "other.jsonl", tools = "game.py:add"'
+
+
+@pytest.fixture(autouse=True)
+def files(tmp_path, monkeypatch):
+    monkeypatch.chdir(write(tmp_path / "task/r.py", CODE).parent)
+    monkeypatch.setattr(sys, "path", list(sys.path))
+    write(Path("game.py"), GAME)
+    write(Path("math.jsonl"), jsonl(*sums(10, 30)))
+    write(Path("other.jsonl"), jsonl(*sums(40, 60)))
+    save_tool_model(Path("model"))
+
+
+def job(*tables, more=""):
+    sets = ", ".join(f"{{{table}}}" for table in tables)
+    text = f'model.hf_assets_path = "model"\ndata.sets = [{sets}]\n{more}'
+    return resolve([f"--job.config_file={write(Path('job.toml'), text)}"])
+
+
+@pytest.fixture
+def command(capfd):
+    return lambda *argv: (cli.main([argv[0], "job.toml", *argv[1:]]), *capfd.readouterr())
+
+
+def test_preview_plays_each_set_with_its_own_environment_and_default_reward(command):
+    rich = PAID.replace("paid", "rich") + ", options = {pay = 7}"
+    job(MATH, PAID, rich, TOOLS, more="rollout.max_prompt_tokens = 600\ntraining.seq_len = 2048")
+    code, out, err = command("preview", "--json", "--response", "41")
+    assert code == 0, err
+    found = [(s["reward"], [*s["rewards"]], "turns" in s) for s in json.loads(out)["sets"]]
+    assert found == [
+        (0, ["exact_match"], False),
+        (5, ["environment"], True),
+        (7, ["environment"], True),
+        (1, ["exact_match"], True),
+    ]
+
+
+@pytest.mark.parametrize("replies", [[], ["--response", "1"]])
+def test_preview_prints_the_sets_of_a_job_with_one_environment(command, replies):
+    job(MATH, 'name = "b", path = "other.jsonl"', more='environment.factory = "r.py:Paid"')
+    code, out, err = command("preview", *replies)
+    assert code == 0, err
+    assert out.count("tools            none") == 2
+    assert out.count("reward           5") == len(replies)
+
+
+def test_the_job_is_planned_for_the_largest_limit_and_other_sets_keep_theirs():
+    long = f"{PAID}, max_response_tokens = 90"
+    resolved = job(MATH, long, more="rollout.max_response_tokens = 30")
+    config = resolved.sections
+    limits = [config.of_set(name).rollout.max_response_tokens for name in ("math", "paid", "")]
+    assert limits == [30, 90, 90] and checks.check(resolved).problems == []
+
+
+def test_a_prompt_must_fit_the_limit_of_its_set(command):
+    job(MATH, 'name = "short", path = "other.jsonl", max_prompt_tokens = 2')
+    code, _, err = command("preview")
+    assert code == 2 and "other.jsonl" in err and "the max_prompt_tokens of its set" in err
+
+
+@pytest.mark.parametrize(
+    ("tables", "more", "problem"),
+    [
+        ([f"{MATH}, max_turns = 2"], "", "data.sets[0].max_turns (job.toml) has no effect"),
+        ([MATH, f"{PAID}, max_turns = 0"], "", "data set paid: environment.max_turns must"),
+        ([f"{MATH}, max_response_tokens = 0"], "", "data set math: rollout.max_response_tokens"),
+        ([MATH, f'{PAID}, agent = "r.py:one"'], "", "data set paid: a job has one environment"),
+        ([PAID.replace("r.py", "gone.py")], "", "data set paid: the file gone.py does not exist"),
+        ([f'{PAID}, options = {{api_key = "0123456789"}}'], "", "contains a password"),
+        ([PAID], 'environment.tools = "game.py:add"', "every set of data.sets has its own"),
+    ],
+)
+def test_a_mistake_in_a_table_is_named(tables, more, problem):
+    (found,) = checks.check(job(*tables, more=more)).problems
+    assert problem in found and "0123456789" not in found
+
+
+def test_a_resume_and_an_evaluation_notice_another_environment_but_not_its_timeout():
+    def of(table):
+        resolved = job(MATH, table)
+        return Experiment.of(resolved, user_code.read(resolved), 0), settings_of(resolved, {})
+
+    (before, series), (slower, same) = of(PAID), of(f"{PAID}, timeout_s = 9")
+    assert slower.changes(before, None) == [] and series == same
+    after, other = of(f"{PAID}, options = {{pay = 1}}")
+    assert any(each.is_of_reward for each in after.changes(before, None)) and series != other
+
+
+def test_a_script_may_give_a_set_its_objects():
+    class Own:
+        def reset(self):
+            pass
+
+    overrides = Overrides({"data.sets": [{"name": "a", "path": "math.jsonl", "factory": Own}]})
+    assert overrides.values["data.sets"][0]["factory"].endswith(":Own")
+
+
+async def test_a_batch_mixes_episodes_and_plain_samples_with_their_own_limits(tmp_path):
+    plain = f'{MATH}, reward = "r.py:one", max_response_tokens = 7'
+    game = 'name = "game", path = "other.jsonl", factory = "game.py:Game"'
+    rl = '{mode = "sync", seed = 0, groups_per_step = 4, samples_per_prompt = 3, eval_prompts = 0}'
+    limits = "{max_prompt_tokens = 600, max_response_tokens = 600}"
+    resolved = job(plain, game, more=f"rl = {rl}\nrollout = {limits}")
+    with opened(resolved) as inputs:
+        model, context = CallingModel(inputs.codec), inputs.context
+        async with (
+            open_environment(resolved, context, inputs.codec, print) as environments,
+            open_scorer(resolved, context, print, lambda: 0, environments) as judge,
+        ):
+            keys = {"config": resolved.sections, "source": inputs.source, "codec": inputs.codec}
+            host = Host(tmp_path, model, steps=1, judge=judge, **keys)
+            async with Running(host) as host.task:
+                host.publish()
+                await host.batch(60)
+    alone = [r for r in model.requests if not r.affinity]
+    assert [r.sampling["max_new_tokens"] for r in alone] == [7, 7]
+    assert len(Path("calls").read_text().splitlines()) == 2 * 3 * CALLS
+
+
+@pytest.mark.skipif(not HAS_SANDBOX, reason=NO_SANDBOX)
+def test_the_coding_example_runs_its_tool_and_scores_the_last_reply(capfd):
+    file = Path(__file__).parents[3] / "examples/coder/job.toml"
+    answer = "```python\ndef digit_sum(n):\n    return sum(map(int, str(abs(n))))\n```"
+    replies = [call_text("python", code="print(6 * 7); 1 / 0"), answer]
+    keys = ["--model.hf_assets_path=model", "--data.chat_template_kwargs={}"]
+    keys += ["--rollout.max_prompt_tokens=1000"]
+    code = cli.main(["preview", str(file), "--json", *keys, *(f"--response={r}" for r in replies)])
+    out, err = capfd.readouterr()
+    assert code == 0, err
+    found = json.loads(out)
+    (seen,) = found["turns"][0]["messages"]
+    assert seen["content"].startswith("42\n") and "ZeroDivisionError" in seen["content"]
+    assert (found["reward"], found["replay_difference"]) == (1, "")
