@@ -9,6 +9,7 @@ import socket
 from collections.abc import Callable, Generator, Sequence
 from typing import Any
 
+from torchtitan_rl_ft.base.run_folder import job_inputs
 from torchtitan_rl_ft.config.derived.cleanup import user_cleanup_s
 from torchtitan_rl_ft.task.plugins.forks.client import address
 from torchtitan_rl_ft.task.plugins.retries import CallsKeepFailing
@@ -65,7 +66,7 @@ class ScriptPool:
             self._channel = await Channel.open(connection)
         request: dict[str, Any] = {"load": self._setup}
         request["cleanup_s"] = user_cleanup_s(self._close_timeout_s)
-        request = {"load": self._setup, "cleanup_s": cleanup_s, "inputs": inputs}
+        request["inputs"] = str(job_inputs() or "")
         try:
             greeting = await self._ask(request, START_TIMEOUT_S)
         except WorkerTimeout as e:
