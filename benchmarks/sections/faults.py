@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from statistics import median
+from typing import Any
 
 from benchmarks.common.learning.record import stored_runs
 from benchmarks.common.live import mixed
@@ -140,5 +141,38 @@ def simulated_clusters(r: Result) -> list[str]:
         f"""The simulator matches {matched} of {len(f["targets"])} published figures, partly because
         its parameters were fitted to them. It predicts the ratio of [our real
         jobs](benchmarks/results/ettr_live.json) within {r.value("live runs"):.1f} percentage
-        points. It models only fixed time limits, whereas a real job finds most hangs sooner.""",
+        points.""",
+        *_full_size(f),
+    ]
+
+
+def _full_size(f: dict[str, Any]) -> list[str]:
+    steps_s = sorted({row["step_s"] for row in f["full_size"]})
+    times = {
+        x["name"]: f" ({x['trainer_s']:.0f} s, {x['engine_s']:.0f} s)" for x in f["recoveries"]
+    }
+    calm: dict[float, str] = {}
+    cells: dict[tuple[str, str], list[str]] = {}
+    with_hangs = []
+    for row in f["full_size"]:
+        name, groups, kept = row["recovery"], str(row["groups"]), 100 * row["kept"]["mean"]
+        calm[row["step_s"]] = f"{row['calm_strict']:.2f} / {row['calm_paper']:.2f}"
+        if row["faults"] == "trainer kills":
+            ettr = f"{row['strict']['mean']:.2f} / {row['paper']['mean']:.2f}"
+            cells.setdefault((name + times.get(name, ""), groups), []).extend(
+                [ettr, f"{kept:.1f} %"]
+            )
+        elif name == f["recoveries"][0]["name"]:
+            with_hangs.append(kept)
+    head = ["recovery (trainer, engine)", "replica groups"]
+    head += [x for s in steps_s for x in (f"steps of {s:.0f} s: strict / paper", "throughput kept")]
+    rows = [["no faults", "", *(x for s in steps_s for x in (calm[s], "100 %"))]]
+    rows += [[*arm, *texts] for arm, texts in cells.items()]
+    return [
+        """**Calculated, not measured:** the table shows the RobustRL paper's cluster of 256 GPUs,
+        of which half train, with a trainer kill in every ten steps. The [recovery and step
+        times](docs/internals/simulator.md#on-256-gpus) are assumptions.""",
+        markdown_table(head, rows),
+        f"""If kills and hangs of trainers and engines take turns instead, the recovery
+        "{f["recoveries"][0]["name"]}" keeps {min(with_hangs):.1f} to {max(with_hangs):.1f} %.""",
     ]

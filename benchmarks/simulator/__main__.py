@@ -1,11 +1,17 @@
 """The simulated cost of faults on 128 to 100,000 GPUs.
 
     python -m benchmarks.simulator [--quick] [--verify] [--out DIR] [--seeds 12] [--live FILE]
+        [--gpu-faults FILE]
 
-Prints three tables: simulated against published figures, ETTR of four strategies from 128 to
-100,000 GPUs, and simulated against saved live runs. Writes simulator.json and simulator.png to DIR
-(benchmarks/results). --verify exits with 1 if a target is missed or no live run is saved. A target
-that contradicts other published figures is reported as "conflict" and does not fail --verify.
+Prints four tables: simulated against published figures, ETTR of four strategies from 128 to
+100,000 GPUs, this project on RobustRL's 256 GPUs, and simulated against saved live runs. Writes
+simulator.json and simulator.png to DIR (benchmarks/results).
+
+Aim: on 256 GPUs, a job keeps 95 % of its throughput with a trainer kill in every ten steps. That
+takes the recovery times in the result of benchmarks.gpu_faults, or else their aims.
+
+--verify exits with 1 if that aim or a target is missed, or no live run is saved. A target that
+contradicts other published figures is reported as "conflict" and does not fail --verify.
 Takes less than 2 minutes on 2 cores.
 """
 
@@ -27,10 +33,11 @@ from rich.console import Console
 
 from benchmarks import ROOT
 from benchmarks.common import provenance
+from benchmarks.simulator import gpu_times, report, validation
 from benchmarks.simulator import parameters as p
-from benchmarks.simulator import report, validation
 from benchmarks.simulator.estimate import Estimate
 from benchmarks.simulator.experiments import ScaleRow, at_scale, stressed, without_faults
+from benchmarks.simulator.full_size import FullSizeRow, full_size
 from benchmarks.simulator.targets import Target, Verdict, all_targets
 from benchmarks.simulator.validation import Comparison, LiveResultsInvalid
 
@@ -50,7 +57,17 @@ def main() -> int:
     parser.add_argument("--quick", action="store_true", help="2 seeds; writes to outputs/")
     parser.add_argument("--seeds", type=int, help="repeats of each run, at least 2")
     parser.add_argument("--live", type=Path, default=RESULTS / "ettr_live.json")
+    parser.add_argument("--gpu-faults", type=Path, help="default: gpu_faults.json, if it exists")
     args = parser.parse_args()
+    if args.gpu_faults and not args.gpu_faults.is_file():
+        parser.error(f"--gpu-faults: there is no file {args.gpu_faults}")
+    try:
+        measured = gpu_times.measured(args.gpu_faults or RESULTS / "gpu_faults.json")
+    except ValueError as e:
+        parser.error(str(e))
+    if args.gpu_faults and not measured:
+        parser.error(f"--gpu-faults: {args.gpu_faults} lacks a GPU's kills of both roles")
+    recoveries = [measured, *p.RECOVERIES] if measured else list(p.RECOVERIES)
     args.out = args.out or (ROOT / "outputs" if args.quick else RESULTS)
     if args.seeds is None:
         args.seeds = 2 if args.quick else 12
@@ -62,15 +79,20 @@ def main() -> int:
     with ProcessPoolExecutor(max_workers=os.cpu_count()) as pool:
         targets_run = pool.submit(all_targets, seeds)
         scale_runs = [pool.submit(at_scale, *cell, SCALE_STEP_S, seeds) for cell in scale_cells()]
+        full_size_run = pool.submit(full_size, recoveries, seeds)
         targets = targets_run.result()
         sweep = sweep_at(sweep_step_s(targets), seeds)
         scales = list(chain.from_iterable(run.result() for run in scale_runs))
     report.print_targets(console, targets)
     report.print_scales(console, scales, SCALE_STEP_S, without_faults(SCALE_STEP_S))
+    report.print_full_size(console, full := full_size_run.result())
     comparisons = validate(console, args.live)
     took_s = time.monotonic() - began_s
-    write(args.out, targets, scales, sweep, comparisons, {"seeds": args.seeds, "took_s": took_s})
+    about = {"seeds": args.seeds, "took_s": took_s}
+    write(args.out, targets, scales, sweep, comparisons, full, recoveries, about)
     missed = all_missed(targets, comparisons)
+    aims = report.full_size_aims(full, recoveries[0].name)
+    missed += [name for name, aim in aims.items() if not aim["met"]]
     report.print_verdict(console, targets, missed)
     console.print(f"{took_s:.0f} s")
     return 1 if args.verify and missed else 0
@@ -128,9 +150,11 @@ def write(
     scales: Sequence[ScaleRow],
     sweep: Sequence[dict[str, Any]],
     comparisons: Sequence[Comparison],
+    full: Sequence[FullSizeRow],
+    recoveries: Sequence[p.Recovery],
     about: dict[str, Any],
 ) -> None:
-    text = report.to_json(targets, scales, sweep, comparisons, about)
+    text = report.to_json(targets, scales, sweep, comparisons, full, recoveries, about)
     (out / "simulator.json").write_text(text)
     report.plot(out / "simulator.png", sweep, scales)
 

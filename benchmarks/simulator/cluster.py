@@ -14,6 +14,9 @@ from torchtitan_rl_ft.rollout.schedule import Mode, Rules
 
 ENDLESS_STEPS = 10**9
 
+FRESH = {"sync": 1.0, "semi_async": p.SEMI_SYNC_FRACTION, "async": 0.0}
+"""The share of a batch that is rolled out while the trainers wait, by mode."""
+
 
 @dataclass(frozen=True)
 class Cluster:
@@ -58,6 +61,13 @@ class Workload:
     startup_s: float = 0.0
 
     @property
+    def step_s(self) -> float:
+        """The time of a step without faults and saves."""
+        if self.mode == "async":
+            return max(self.train_s, self.sync_s + self.rollout_s)
+        return self.sync_s + FRESH[self.mode] * self.rollout_s + self.train_s
+
+    @property
     def rules(self) -> Rules:
         return Rules(
             self.mode,
@@ -75,7 +85,7 @@ class Workload:
         async: rollout and weight sync overlap training. semi_async: half of a batch is rolled out
         before its training starts. sync: rollout and training alternate.
         """
-        fresh = {"sync": 1.0, "semi_async": p.SEMI_SYNC_FRACTION, "async": 0.0}[mode]
+        fresh = FRESH[mode]
         # step_s = sync_s + fresh * work_s + work_s, and in async the sync is beside training.
         sync_s = p.WEIGHT_SYNC_S
         work_s = step_s if mode == "async" else (step_s - sync_s) / (1 + fresh)

@@ -1,7 +1,4 @@
-"""Detection times of faults: from this project's fixed limits, and from published tables.
-
-A real job finds most hangs sooner, by the limits that it learns. Those are not modelled.
-"""
+"""Detection times of faults: from this project's learned and fixed limits, and published tables."""
 
 from __future__ import annotations
 
@@ -9,7 +6,7 @@ from dataclasses import replace
 
 from benchmarks.simulator.parameters import INSPECTION_S, Cause, Symptom
 
-from torchtitan_rl_ft.base.liveness import phase_limits
+from torchtitan_rl_ft.base.liveness import phase_limits, stalls
 from torchtitan_rl_ft.base.liveness.phase_file import PhaseRecord
 from torchtitan_rl_ft.serving.engines import verdict
 from torchtitan_rl_ft.serving.engines.prober import REFUSED_DELAY_S
@@ -20,8 +17,19 @@ POLL_S = 1.0
 """The polling interval of the hang detector."""
 
 
+def learned_s(step_s: float) -> tuple[float, float]:
+    """The times from a part's last work until the job sets it aside, and until it kills it.
+
+    They hold for a job whose steps take `step_s`, and whose healthy stalls are too short to raise
+    the limits.
+    """
+    phase = "forward_backward"
+    limits = stalls.StallLimits({phase: 0.0}, step_s)
+    return limits.patience_s(phase) + POLL_S, limits.of(phase) + POLL_S
+
+
 def engine_s(limits: verdict.HealthLimits, *, reachable: bool) -> float:
-    """The time from a long-running engine's last token until it is declared dead.
+    """The time from a long-running engine's last token until its probes declare it dead.
 
     If `reachable`, it accepts probes and never answers. Otherwise it refuses them at once.
     """
@@ -48,7 +56,7 @@ def engine_s(limits: verdict.HealthLimits, *, reachable: bool) -> float:
 
 
 def trainer_s(limits: phase_limits.PhaseLimits, symptom: Symptom) -> float:
-    """The time from a trainer's fault until the supervisor ends its process."""
+    """The time from a trainer's fault until a fixed limit ends its process."""
     if symptom is Symptom.EXIT:
         return 0.0  # an exit is noticed at once
     record = PhaseRecord(

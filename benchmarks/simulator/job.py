@@ -115,7 +115,7 @@ class Job:
     def _skip(self) -> Steps:
         """Once fault-free steps repeat periodically, pass many of them in one event."""
         pipeline = self.pipeline
-        if pipeline.trainer is not Trainer.TRAINING or pipeline.left_s < pipeline.work.train_s:
+        if pipeline.trainer is not Trainer.TRAINING or pipeline.left_s < pipeline.attempt_s:
             return
         key = (*pipeline.signature(), round(pipeline.pause_s, 4))
         before = self._seen.get(key)
@@ -186,8 +186,8 @@ class Job:
             self._main.interrupt()
 
     def lose_group(self, group: int, *, noticed: bool) -> bool:
-        """Lose a replica group; returns whether others are left. They abandon the step at once if
-        the fault is `noticed`, and hang otherwise."""
+        """Lose a replica group; returns whether others are left. They take over its share at once
+        if the fault is `noticed`, and hang otherwise."""
         with self.changing() as pipeline:
             if self.history.is_alive(group):
                 self.history.lose(group, self.env.now)
@@ -196,7 +196,7 @@ class Job:
             if pipeline.job_down:
                 return left
             if noticed and left:
-                pipeline.lose_attempt()
+                pipeline.lose_share()
             else:
                 pipeline.lose_trainers(Trainer.RESTARTING if noticed else Trainer.UNNOTICED)
         return left
@@ -219,6 +219,8 @@ class Job:
             pipeline.groups_lost -= 1
             if alone and not pipeline.job_down:
                 pipeline.trainers_back(step)
+            else:
+                pipeline.admit_group()
         self._close_outages()
 
     def job_down(self) -> None:

@@ -8,6 +8,8 @@ Sources, as the comments name them:
 [RSC]        "Revisiting Reliability in Large-Scale Machine Learning Research Clusters",
              arXiv 2410.21680
 [FT-HSDP]    arXiv 2602.00277, abstract
+[miles]      its repository, tests/e2e/ft/README.md, second-hand
+[SGLang]     its pull requests 39683 and 40201, second-hand
 second-hand  the figure was read in a text about the source, or off one of its plots
 assumption   no source publishes it
 calibration  solved for by `targets.py`, printed in every report
@@ -20,6 +22,7 @@ from enum import StrEnum
 
 DAY_S = 86_400.0
 GPUS_PER_MACHINE = 8  # [RobustRL] set-up: 32 machines of 8 H20
+CLUSTER_GPUS = 256  # [RobustRL] set-up
 
 # The workload ------------------------------------------------------------------------------
 
@@ -56,6 +59,25 @@ ENGINE_START_S = 49.0  # [RobustRL]
 ENGINE_WEIGHTS_S = 10.0  # [RobustRL]
 REFILL_S = SCHEDULE_S + CONTAINER_S + ENGINE_START_S + ENGINE_WEIGHTS_S
 LAMINAR_REFILL_S = 252.0  # Laminar, second-hand: one machine (with 2 rollout replicas)
+
+
+@dataclass(frozen=True)
+class Recovery:
+    """The time from the end of a replica group or an engine until its replacement works."""
+
+    name: str
+    trainer_s: float
+    engine_s: float
+
+
+RECOVERIES = (
+    # assumption: the aims of benchmarks.gpu_faults for small models on one GPU
+    Recovery("warm replacements", 10.0, 15.0),
+    # assumption: as long as [miles] heals a trainer and [SGLang] starts with warm caches
+    Recovery("new processes", 40.0, 47.0),
+    Recovery("RobustRL's times", RESTART_8B.trainer_s, REFILL_S),
+)
+"""What this project's recovery may take on GPUs, where it has not been measured."""
 
 SAVE_BLOCKING_S = 3.0  # [RobustRL] checkpoint of each step: 3 s blocking
 SAVE_ASYNC_S = 10.0  # [RobustRL] and about 10 s asynchronous
@@ -130,6 +152,8 @@ INJECTED = Cause("injected", 0, Inspector.GPU, Symptom.EXIT)
 """[RobustRL] does not state the type of its injected faults: taken as processes that are killed,
 with the time to notice inside the published restart times (assumption)."""
 
+INJECTED_HANG = Cause("injected hang", 0, Inspector.TIMEOUT, Symptom.STUCK)
+
 # Failure rates, per machine and day --------------------------------------------------------
 
 RATE_RSC_2 = 2.34e-3  # [RSC] second-hand: 2.34 per 1,000 node-days
@@ -148,6 +172,9 @@ STALL_100K_S = 600.0  # [FT-HSDP] a fault stalls 100K GPUs for 10 min
 STALL_100K_HSDP_S = 180.0  # [FT-HSDP] 3 min with it
 EFFECTIVE_100K = 0.44  # [FT-HSDP]
 EFFECTIVE_100K_HSDP = 0.80  # [FT-HSDP]
+
+ETTR_STEP_S = 42.0
+"""The step time at which [RobustRL]'s restart times give its ETTR of 80 % against 60 %."""
 
 HOURS_STEP_S = 342.0
 """A step of 5.7 min: the shortest that the hours saved in 100 steps allow (0.8 h of 8.4 % to

@@ -18,7 +18,9 @@ from rich.console import Console  # noqa: E402
 from rich.table import Table  # noqa: E402
 
 from benchmarks.common import provenance
+from benchmarks.simulator import parameters as p
 from benchmarks.simulator.experiments import ScaleRow  # noqa: E402
+from benchmarks.simulator.full_size import KEPT_AIM, KILLS, FullSizeRow  # noqa: E402
 from benchmarks.simulator.job import Result  # noqa: E402
 from benchmarks.simulator.targets import Target, Verdict  # noqa: E402
 from benchmarks.simulator.validation import TOLERANCE_POINTS, Comparison  # noqa: E402
@@ -114,6 +116,48 @@ def scale_cells(rows: Sequence[ScaleRow]) -> tuple[list[str], list[list[str]]]:
     return ["GPUs", "rate", "engine : trainer failures", *names], cells
 
 
+FULL_SIZE_TITLE = (
+    f"Calculated for {p.CLUSTER_GPUS} GPUs with a fault in every ten steps, in %: strict / paper "
+    "ETTR, and the throughput kept (± 95 %)"
+)
+
+
+def print_full_size(console: Console, rows: Sequence[FullSizeRow]) -> None:
+    head, cells = full_size_cells(rows)
+    table = Table(*head, title=FULL_SIZE_TITLE)
+    for row in cells:
+        table.add_row(*row)
+    console.print(table)
+
+
+def full_size_cells(rows: Sequence[FullSizeRow]) -> tuple[list[str], list[list[str]]]:
+    """The header and rows of a table with one column for each trace and step time."""
+    found: dict[tuple[str, str], dict[str, str]] = {("no faults", ""): {}}
+    for r in rows:
+        column = f"{r.faults}, steps of {r.step_s:g} s"
+        kept = f"{100 * r.kept.mean:.1f} ± {100 * r.kept.half_width:.1f}"
+        text = f"{100 * r.strict.mean:.1f} / {100 * r.paper.mean:.1f}, {kept}"
+        found.setdefault((r.recovery, str(r.groups)), {})[column] = text
+        found["no faults", ""][column] = f"{100 * r.calm_strict:.1f} / {100 * r.calm_paper:.1f}"
+    head = ["recovery", "groups", *found["no faults", ""]]
+    return head, [[*arm, *texts.values()] for arm, texts in found.items()]
+
+
+def full_size_aims(rows: Sequence[FullSizeRow], recovery: str) -> dict[str, Any]:
+    """The throughput that `recovery` keeps under RobustRL's faults, with two replica groups, which
+    an automatic layout prefers."""
+    return {
+        f"throughput kept on {p.CLUSTER_GPUS} GPUs, steps of {r.step_s:g} s, %": {
+            "value": 100 * r.kept.mean,
+            "aim": 100 * KEPT_AIM,
+            "met": r.kept.mean >= KEPT_AIM,
+            "note": f"calculated; recovery: {recovery}",
+        }
+        for r in rows
+        if (r.recovery, r.groups, r.faults) == (recovery, 2, KILLS)
+    }
+
+
 def print_validation(console: Console, comparisons: Sequence[Comparison]) -> None:
     table = Table("", "live arm", "seed", "definition", "predicted %", "measured %", "points")
     for c in comparisons:
@@ -134,9 +178,12 @@ def to_json(
     scales: Sequence[ScaleRow],
     sweep: Sequence[dict[str, Any]],
     validation: Sequence[Comparison],
+    full_size: Sequence[FullSizeRow],
+    recoveries: Sequence[p.Recovery],
     about: dict[str, Any],
 ) -> str:
     head, cells = scale_cells(scales)
+    full_head, full_cells = full_size_cells(full_size)
     conflict = [("conflict", n, "", "", "", "", reason) for n, reason in reasons(targets).items()]
     data = {
         "benchmark": "simulator",
@@ -150,7 +197,8 @@ def to_json(
             }
             for t in targets
         }
-        | _live_aim(validation),
+        | _live_aim(validation)
+        | full_size_aims(full_size, recoveries[0].name),
         "tables": [
             {
                 "title": "Published figures",
@@ -158,12 +206,15 @@ def to_json(
                 "rows": [*map(target_cells, targets), *conflict],
             },
             {"title": SCALES_TITLE, "head": head, "rows": cells},
+            {"title": FULL_SIZE_TITLE, "head": full_head, "rows": full_cells},
         ],
         "figures": {
             **about,
             "targets": [{**asdict(t), "verdict": str(t.verdict)} for t in targets],
             "sweep": list(sweep),
             "scales": [asdict(r) for r in scales],
+            "recoveries": [asdict(r) for r in recoveries],
+            "full_size": [asdict(r) for r in full_size],
             "validation": [{**asdict(c), "points": c.points, "met": c.met} for c in validation],
         },
         "provenance": provenance.of_this_run(),

@@ -88,6 +88,7 @@ class Pipeline:
         self.pause_s = 0.0
         self.trainer = Trainer.STARTING
         self.left_s = work.startup_s
+        self.attempt_s = work.train_s  # the whole length of the step in training
         self.account = Account()
         self._bound = (-1, -1, 0.0)
         self._attempt_paper_s = 0.0  # of the step in training
@@ -174,23 +175,43 @@ class Pipeline:
         needed = (self.committed + 1) * self.work.prompts_per_step
         if self.committed < self.work.steps and self.produced >= needed - 2 * EPSILON:
             self.trainer = Trainer.TRAINING
-            self.left_s = self.work.train_s * self._slowdown()
+            self.left_s = self.attempt_s = self._train_s()
             self._attempt_paper_s = 0.0
 
-    def _slowdown(self) -> float:
+    def _train_s(self) -> float:
+        """The time in which the groups that are alive train a whole batch."""
         groups, machines = self.cluster.trainer_groups, self.cluster.trainer_machines
         if not self.groups_lost or self.cluster.one_host:
-            return 1.0
-        return slowdown(groups, self.groups_lost, machines)
+            return self.work.train_s
+        return self.work.train_s * slowdown(groups, self.groups_lost, machines)
 
     # What faults and recoveries do ---------------------------------------------------------
 
-    def lose_attempt(self) -> None:
-        """Lose the step in progress. The remaining groups retry its batch at once."""
+    def lose_share(self) -> None:
+        """Lose one group's share of the step in progress. The others keep their gradients, and
+        divide that share. On one host, the step starts over instead, with the lost group's
+        cores."""
+        if self.trainer is not Trainer.TRAINING:
+            return
+        if self.cluster.one_host:
+            self._start_over()
+        elif (added_s := self._train_s() - self.attempt_s) > 0:
+            self.left_s += added_s
+            self.attempt_s += added_s
+            lost_s = self._attempt_paper_s / (self.cluster.trainer_groups - self.groups_lost + 1)
+            self.account.paper_s -= lost_s
+            self._attempt_paper_s -= lost_s
+
+    def admit_group(self) -> None:
+        """Start the step in progress over with a group that is back, if it then ends sooner. A real
+        job decides that in `journal/late_shares.py`."""
+        if self.trainer is Trainer.TRAINING and self._train_s() < self.left_s:
+            self._start_over()
+
+    def _start_over(self) -> None:
         self._forget_attempt()
-        if self.trainer is Trainer.TRAINING:
-            self.trainer = Trainer.WAITING
-            self._take_batch()
+        self.trainer = Trainer.WAITING
+        self._take_batch()
 
     def lose_trainers(self, why: Trainer) -> None:
         self._forget_attempt()

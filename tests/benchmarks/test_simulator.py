@@ -19,6 +19,8 @@ from benchmarks.simulator import (
     detection,
     experiments,
     failures,
+    full_size,
+    gpu_times,
     report,
     targets,
     training,
@@ -130,6 +132,16 @@ def test_groups_that_are_left_go_on() -> None:
     assert result.account.redo_s == 0
 
 
+@pytest.mark.parametrize(("restart_s", "added_s"), [(4.0, 5 + 4), (30.0, 20)])
+def test_a_step_ends_with_the_new_group_or_without_it_whichever_is_sooner(
+    restart_s: float, added_s: float
+) -> None:
+    """The fault comes 5 s into 20 s of training, which a lone survivor finishes in 40."""
+    fault, cluster = Fault("trainer", after_step=3, offset_s=35.0), Cluster(4, 4, trainer_groups=2)
+    result = run(plain(), RoleIsolated(trainer_s=restart_s), fault, cluster=cluster)
+    assert result.wall_s == pytest.approx(20 * 50 + added_s, abs=0.5)
+
+
 def test_lost_engines_slow_rollout_until_they_are_back() -> None:
     fault = Fault("engine", after_step=4)
     ours = run(plain(), RoleIsolated(refill_s=1_000.0), fault)
@@ -237,6 +249,29 @@ def test_detection_takes_what_the_detectors_limits_say() -> None:
     assert detection.trainer_s(ranks, p.Symptom.STUCK) == pytest.approx(600, abs=1.5)
 
 
+@pytest.mark.parametrize(("groups", "added_s"), [(1, 26 + 60 + 5), (2, 6 + 5)])
+def test_a_hang_is_found_by_the_limits_that_follow_from_the_step(groups, added_s) -> None:
+    """Steps take 50 s, so a group is set aside after 5 s and killed after 25, each plus a poll."""
+    cluster = Cluster(4, 4, trainer_groups=groups, one_host=True)
+    hang = Fault("trainer", after_step=3, offset_s=35.0, cause=p.INJECTED_HANG)
+    result = run(plain(), RoleIsolated(trainer_s=60.0), hang, cluster=cluster)
+    assert result.wall_s == pytest.approx(20 * 50 + added_s, abs=1)
+
+
+def test_measured_recovery_times_leave_out_the_repeated_work(tmp_path: Path) -> None:
+    def kill(added_s: float, *problems: str) -> dict[str, Any]:
+        return {"added_s": added_s, "parts_s": {"repeated work": 2.0}, "problems": problems}
+
+    assert gpu_times.measured(file := tmp_path / "gpu_faults.json") is None
+    parts = {"0.6B/kill-trainer": kill(9), "0.6B/kill-engine": kill(14)}
+    parts |= {"1.7B/kill-trainer": kill(11), "1.7B/kill-engine": kill(0, "it did not start")}
+    file.write_text(json.dumps({"figures": {"parts": parts}}))
+    assert gpu_times.measured(file) == p.Recovery("measured at 0.6B on one GPU", 7, 12)
+    file.write_text("[]")
+    with pytest.raises(ValueError, match="holds no result"):
+        gpu_times.measured(file)
+
+
 def test_used_up_restarts_are_a_restart_of_the_job() -> None:
     faults = [Fault("trainer", at_s=100.0 + 40 * i) for i in range(5)]
     ours = RoleIsolated(trainer_s=20.0, job_s=90.0)
@@ -305,7 +340,7 @@ def test_only_a_miss_without_a_reason_fails_the_verification() -> None:
     assert said.getvalue().startswith(
         "missed, fails --verify: d\nnot reproduced, does not fail --verify: c\n"
     )
-    text = report.to_json([met, conflict, missed], [], [], [off], {"seeds": 4})
+    text = report.to_json([met, conflict, missed], [], [], [off], [], p.RECOVERIES, {"seeds": 4})
     saved = json.loads(text)
     assert saved["figures"]["targets"][1]["verdict"] == "conflict"
     met_by_name = {n: a["met"] for n, a in saved["aims"].items()}
@@ -365,7 +400,8 @@ def test_live_results_are_compared_under_their_own_trace(tmp_path: Path) -> None
     names = ("no_fault", "role_isolated", "full_restart")
     bare = [validation.Arm.from_json(arm(n, None), n) for n in names]
     results = [validation.predict(a) for a in bare]
-    assert [round(r.wall_s, 1) for r in results] == [50.0, 54.5, 61.5]
+    # The survivor keeps its gradient, and trains four steps alone, each for 1 s longer.
+    assert [round(r.wall_s, 1) for r in results] == [50.0, 54.0, 61.5]
     file = tmp_path / "ettr_live.json"
     arms = [arm(n, r) for n, r in zip(names, results, strict=True)]
     file.write_text(json.dumps({"arms": arms}))
@@ -410,8 +446,12 @@ def test_plots_and_json_are_written(tmp_path: Path) -> None:
     scales = experiments.at_scale(128, "6.5", 1.0, 2_000.0, range(2))
     assert [r.strategy for r in scales] == list(experiments.SCALE_STRATEGIES)
     sweep = command.sweep_at(60.0, range(2))
-    command.write(tmp_path, [], scales, sweep, [], {"seeds": 2})
+    rows = full_size.full_size(p.RECOVERIES[:1], range(2))
+    command.write(tmp_path, [], scales, sweep, [], rows, p.RECOVERIES, {"seeds": 2})
     saved = json.loads((tmp_path / "simulator.json").read_text())
     assert len(saved["figures"]["sweep"]) == 5
     assert len(saved["tables"][1]["rows"]) == 1
+    assert len(saved["tables"][2]["rows"]) == 4 and len(saved["aims"]) == 2
+    for row in rows:  # the steps' useful time is the same, so strict ETTR falls with the throughput
+        assert row.strict.mean == pytest.approx(row.calm_strict * row.kept.mean)
     assert (tmp_path / "simulator.png").stat().st_size > 0

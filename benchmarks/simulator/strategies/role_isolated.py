@@ -78,10 +78,11 @@ class RoleIsolated:
     def _trainer(self, job: Job, fault: Fault) -> Steps:
         role = f"trainer-{fault.index}"
         number, epoch = self._begin(role), job.epoch
-        unnoticed_s = self._trainer_unnoticed_s[fault.cause.symptom]
+        patience_s, limit_s = detection.learned_s(job.work.step_s)
+        unnoticed_s = min(limit_s, self._trainer_unnoticed_s[fault.cause.symptom])
         others_left = job.lose_group(fault.index, noticed=unnoticed_s == 0)
         if others_left and unnoticed_s > 0:
-            hung_s = min(unnoticed_s, self.collective_s)
+            hung_s = min(unnoticed_s, patience_s, self.collective_s)
             yield job.env.timeout(hung_s)
             job.continue_without()
             unnoticed_s -= hung_s
@@ -103,7 +104,9 @@ class RoleIsolated:
     def _engine(self, job: Job, fault: Fault) -> Steps:
         epoch = job.epoch
         lost = job.lose_engines(1, progress_kept=True)
-        yield job.env.timeout(self._engine_unnoticed_s[fault.cause.symptom] + self.refill_s)
+        _, limit_s = detection.learned_s(job.work.step_s)
+        unnoticed_s = min(limit_s, self._engine_unnoticed_s[fault.cause.symptom])
+        yield job.env.timeout(unnoticed_s + self.refill_s)
         if epoch == job.epoch:
             job.engines_back(lost)
 
