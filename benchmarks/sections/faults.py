@@ -6,7 +6,7 @@ from statistics import median
 from typing import Any
 
 from benchmarks.common.learning.record import stored_runs
-from benchmarks.common.live import mixed
+from benchmarks.common.live import mixed, turns
 from benchmarks.episodes.probes import CALL_S, TURNS
 from benchmarks.episodes.tables import tables
 from benchmarks.sections.result import Result
@@ -25,6 +25,7 @@ def headline(r: Result) -> str:
 def throughput(r: Result) -> list[str]:
     windows, rounds = r.figures["windows"], mixed.rounds(r.figures)
     first_s, last_s = (mixed.usual_s(window) for window in (windows[0], windows[-1]))
+    points, later = mixed.lost_points(windows)
     late = ""
     if late_steps := mixed.late_steps(windows):
         late = f"""If a group still has a smaller micro-batch after ten steps, the next fault waits.
@@ -37,6 +38,9 @@ def throughput(r: Result) -> list[str]:
         {span(map(mixed.kept_percent, rounds), ".1f")} %. The job's checkpoints, one every ten
         minutes, count as losses too. The worst ten steps lost
         {max(map(mixed.lost_s, windows)):.0f} s.""",
+        f"""Hangs cost {points["blocks"]:.1f} of the lost points, crashes
+        {points[turns.KILLED]:.1f}, and lack of memory {points[turns.NO_MEMORY]:.1f}. The other
+        {later:.1f} are in the steps after a recovery, and include checkpoints and noise.""",
         f"""The machine's speed drifts, so each fault is compared with the median of the steps at
         full strength just before and after it. A slowdown that never ends would thus escape the
         figure. That median was {first_s:.1f} s at the first fault, and {last_s:.1f} s at the

@@ -37,6 +37,11 @@ def test_ten_steps_bear_the_whole_loss(steps_s):
     assert kept.value == pytest.approx(80) and not kept.met
 
 
+def test_the_loss_is_divided_among_the_recoveries_and_the_later_steps():
+    by_act, later = mixed.lost_points(figures([25, 10, 10, 20] + [10] * 6)["windows"])
+    assert [*by_act.values(), later] == pytest.approx([4, 4, 4, 8])
+
+
 def test_the_page_names_the_steps_of_a_long_recovery_that_it_leaves_out():
     found = figures([10] * 10)
     found["windows"][0] |= {"steps_s": [10] * 10 + [12] * 7 + [10] * 4, "recovery_steps": 17}

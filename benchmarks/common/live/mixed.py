@@ -144,6 +144,16 @@ def kept_percent(windows: Sequence[Window]) -> float:
     return 100 * needed_s / (needed_s + sum(map(lost_s, windows)))
 
 
+def lost_points(windows: Sequence[Window]) -> tuple[dict[str, float], float]:
+    """Divide what `kept_percent` lacks among the recoveries from each `act`, and the steps at full
+    strength after them."""
+    whole_s = sum(WINDOW_STEPS * usual_s(window) + lost_s(window) for window in windows)
+    by_act = dict.fromkeys((act for _, act in FAULTS), 0.0)
+    for window in windows:
+        by_act[window["act"]] += 100 * lost_s(window, window["recovery_steps"]) / whole_s
+    return by_act, 100 - kept_percent(windows) - sum(by_act.values())
+
+
 def late_steps(windows: Sequence[Window]) -> list[float]:
     """The steps of recoveries that `lost_s` leaves out, as multiples of the usual step."""
     return [
