@@ -5,7 +5,7 @@ from typing import Any
 
 from agents import Agent, OpenAIProvider, RunConfig, RunContextWrapper, Runner, function_tool
 from agents.exceptions import MaxTurnsExceeded, ModelBehaviorError
-from openai import AsyncOpenAI
+from openai import AsyncOpenAI, BadRequestError
 
 
 @function_tool
@@ -53,6 +53,6 @@ async def play(
         result = await Runner.run(
             clerk, EXAMPLES + messages, context=row, max_turns=2, run_config=config
         )
-    except (MaxTurnsExceeded, ModelBehaviorError):  # a loop, an unknown tool, or a cut reply
-        return 0.0
+    except (MaxTurnsExceeded, ModelBehaviorError, BadRequestError):
+        return 0.0  # a loop, an unknown tool, a cut reply or a full context
     return float(result.final_output.strip().removesuffix(".") == row["answer"])

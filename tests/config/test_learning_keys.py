@@ -54,6 +54,7 @@ PAIRS = {
 CODE = {"rl.reward": "code"}
 TOOLS = {"environment.tools": "game.py:echo"}
 GAME = {"environment.factory": "game.py:Game"}
+AGENT = {"environment.agent": "game.py:agent"}
 STALLS = GAME | {"environment.options": {"stall_s": 60}, "environment.timeout_s": 1}
 QUORUM = {f"{FT}.enable": True}  # the default, which the observer turns off
 DILOCO = QUORUM | {f"{FT}.semi_sync_method": "diloco", f"{FT}.sync_steps": 4}
@@ -197,6 +198,10 @@ EFFECTS = {
     "environment.max_turns": Effect(episode, 1, TOOLS),
     "environment.max_reply_tokens": Effect(episode, 200, TOOLS),
     "environment.max_observation_tokens": Effect(episode, 30, TOOLS),
+    "environment.max_episode_tokens": Effect(episode, 30, TOOLS),
+    "environment.keep_thinking": Effect(episode, True, AGENT),
+    "environment.ignore_parameters": Effect(episode, ["max_tokens"], AGENT),
+    "environment.lenient": Effect(episode, True, AGENT),
     "environment.max_calls": Effect(episode, 1, TOOLS),
     "environment.timeout_reward": Effect(
         episode,

@@ -160,6 +160,7 @@ def framework_job(job, framework, agents, calls):
         "environment.python": agent_frameworks(),
         "environment.options": json.dumps({"names": agents}),
         "environment.max_turns": 6,
+        "environment.error_reward": "lowest",  # these agents catch no error at a limit
         "environment.max_reply_tokens": 64,
         "data.path": "rows.jsonl",
         "fault_tolerance.replica_groups": 1,

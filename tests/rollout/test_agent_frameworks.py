@@ -40,7 +40,7 @@ PENS, INK = call_text("count", item="pens"), call_text("count", item="ink")
 HANDOFF, ASK = call_text("transfer_to_clerk"), call_text("ask_clerk", input="Pens?")
 RIGHT, WRONG = call_text("final_answer", answer="7"), call_text("final_answer", answer="8")
 PRINT, RETURN = '<code>print(count("pens"))</code>', "<code>final_answer(7)</code>"
-STOCK, ENDLESS = '{"pieces": 7}', "x" * 300
+STOCK, ENDLESS = '{"pieces": 7}', "x" * 1500
 
 AGENTS = {
     "with_agents_sdk": {
@@ -53,7 +53,7 @@ AGENTS = {
         "output_type": (Script([PENS, STOCK]), Script(["Seven."], 1, "error", "ModelBehavior")),
         "max_turns": (Script([PENS, "7"]), Script([PENS, PENS], 1, "error", "MaxTurnsExceeded")),
         "streamed": (Script(["Wait." + PENS + PENS, "7"]), Script([PENS, ENDLESS], 1, "length")),
-        "session": (Script([PENS, "7", "7"]), Script(["<tool_call>{</tool_call>", "8", "8"])),
+        "session": (Script([PENS, "7", "7"]), Script(["<tool_call>{</tool_call>", "8", "8"], 2)),
         "best_of_two": (Script(["7", "8", "7"], 3), Script(["7", "8", "8"], 3)),
     },
     "with_langgraph": {
@@ -65,7 +65,7 @@ AGENTS = {
         "structured_output": (Script([STOCK]), Script(["Seven."], 1, "error", "Validation")),
         "output_tool": (
             Script([PENS, call_text("Stock", pieces=7)]),
-            Script(["Seven.", call_text("Stock", pieces="x"), call_text("Stock", pieces=8)]),
+            Script(["Seven.", call_text("Stock", pieces="x"), call_text("Stock", pieces=8)], 2),
         ),
     },
     "with_smolagents": {
@@ -94,7 +94,7 @@ class ScriptedJob(EpisodeJob):
             environment__options__names=list(AGENTS[framework]),
             environment__error_reward="lowest",
             environment__max_turns=6,
-            environment__max_reply_tokens=200,
+            environment__max_episode_tokens=1000,
             rl__groups_per_step=len(AGENTS[framework]),
             rl__samples_per_prompt=2,
             rollout__max_prompt_tokens=12000,

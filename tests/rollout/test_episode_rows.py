@@ -192,7 +192,7 @@ async def test_a_time_in_a_shortened_result_restarts_unless_it_is_ignored(tmp_pa
 
 @pytest.mark.parametrize(("size", "outcome", "count"), [(500, "done", ROWS), (9000, "length", 3)])
 async def test_a_later_prompt_may_fill_its_row(tmp_path, size, outcome, count):
-    job = agent_job(tmp_path, environment__options__summary="x" * size)
+    job = agent_job(tmp_path, environment__options__summary="x" * size, environment__error_reward=0)
     batch = await job.batch()
     assert_each_reply_trains_once_after_its_input(batch, job.model)
     assert {(t["outcome"], t["reward"] is None) for t in transcripts(job)} == {(outcome, False)}

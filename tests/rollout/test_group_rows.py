@@ -37,7 +37,8 @@ def agent_job(folder, cut=None, **keys):
 
     def reply(request, seed, turn):
         index = episodes.get(seed, 0)
-        ids, reason = reply_ids(job.codec, f"{index:08}"), "length" if index == cut else "stop"
+        ids = reply_ids(job.codec, f"{index:08}")
+        reason = "length" if episodes.get(seed, -1) == cut else "stop"
         return Sample(ids, [-0.5] * len(ids), [1] * len(ids), reason, "engine", 1, 1)
 
     job.model.reply = reply
@@ -53,10 +54,10 @@ async def test_filters_and_metrics_see_episodes(tmp_path):
 
 async def test_an_evaluation_counts_episodes(tmp_path):
     keys = {"rl__eval_prompts": 1, "rl__eval_samples_per_prompt": 3, "rl__eval_temperature": 1.0}
-    async with agent_job(tmp_path, cut=2, **keys).running(steps=0) as host:
+    async with agent_job(tmp_path, cut=0, **keys).running(steps=0) as host:
         await host.task
     record = json.loads(host.eval_path.read_text())
-    assert [record[key] for key in ("samples", "truncated", "reward/mean")] == [3, 1 / 3, 1 / 3]
+    assert [record[key] for key in ("samples", "truncated", "reward/mean")] == [3, 1 / 3, 1]
 
 
 async def test_a_group_that_the_journal_cannot_hold_stops_the_job(tmp_path, monkeypatch):

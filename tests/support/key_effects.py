@@ -87,10 +87,14 @@ class Game:
 
 def agent(base_url, api_key, row):
     import json, urllib.request
-    body = json.dumps({"model": "policy", "messages": [{"role": "user", "content": "Hi"}]})
+    messages = [{"role": "user", "content": "Hi"}]
     headers = {"Authorization": f"Bearer {api_key}", "Content-Type": "application/json"}
-    request = urllib.request.Request(f"{base_url}/chat/completions", body.encode(), headers)
-    urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request).read()
+    for _ in range(2):
+        body = json.dumps({"model": "policy", "messages": messages, "max_tokens": 3})
+        request = urllib.request.Request(f"{base_url}/chat/completions", body.encode(), headers)
+        answer = urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request)
+        reply = json.load(answer)["choices"][0]["message"]
+        messages += [reply | {"content": reply["content"] + " "}, messages[0]]
     return 1.0
 '''
 

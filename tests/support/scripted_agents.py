@@ -9,7 +9,6 @@ import httpx
 import openai
 import pytest
 
-from torchtitan_rl_ft.task.environments import openai_format
 from torchtitan_rl_ft.task.environments.adapters import agent
 
 ASK = {"role": "user", "content": "Where is Ann?"}
@@ -37,15 +36,7 @@ def client(base_url, api_key, **options):
 
 
 @pytest.fixture
-def warnings(monkeypatch):
-    found = []
-    monkeypatch.setattr(openai_format, "warn", found.append)
-    yield found
-    assert not found
-
-
-@pytest.fixture
-def load(monkeypatch, warnings):
+def load(monkeypatch):
     with mock.patch.dict(os.environ), contextlib.ExitStack() as stack:
 
         def load(function, **options):

@@ -191,6 +191,7 @@ def test_the_guesses_become_keys_that_last(killed):
         job = next_job("--data.path=rows")
         assert job.get("data.images") == images
         assert job.get("data.lenient")
+        assert job.get("environment.lenient") == (killed.release is FOURTH)  # it has an agent
         assert job.get("data.guess_text")
         job.write()
 

@@ -24,6 +24,11 @@ def episode_lines(sums: EpisodeSums) -> list[str]:
         f"{calls}errors {sums['call_errors']:.0f}, "
         f"{duration(sums['tool_s'], 1)} in the environment",
     ]
+    if sums["cut_messages"] or sums["refused_requests"]:
+        lines.append(
+            f"messages cut {sums['cut_messages']:.0f}, "
+            f"requests too long {sums['refused_requests']:.0f}"
+        )
     if sums["recoveries"] or sums["recovery_s"]:
         lines.append(
             f"recoveries {sums['recoveries']:.0f}, restarts {sums['restarts']:.0f}, "
@@ -48,7 +53,10 @@ def recent_transcripts(folder: RunFolder) -> list[dict[str, Any]]:
 
 
 def _row_texts(row: dict[str, Any]) -> dict[str, Any]:
-    return {key: _as_texts(row[key]) for key in ("prompt", "messages")}
+    prompt = row["prompt"]
+    if "continues" in row:
+        prompt = [{"role": "", "content": f"[continues row {row['continues'] + 1}]"}, *prompt]
+    return {"prompt": _as_texts(prompt), "messages": _as_texts(row["messages"])}
 
 
 def _as_texts(messages: list[dict[str, Any]]) -> list[dict[str, Any]]:

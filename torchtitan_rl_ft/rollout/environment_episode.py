@@ -13,7 +13,7 @@ import asyncio
 import contextlib
 import math
 import secrets
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 from typing import Any, TypeVar
 
@@ -32,16 +32,24 @@ from torchtitan_rl_ft.rollout.episode_state import (
     EpisodeRecovery,
     EpisodeStart,
     EpisodeState,
+    Observation,
     Record,
     Reply,
 )
 from torchtitan_rl_ft.rollout.job_environment import JobEnvironment
-from torchtitan_rl_ft.rollout.observations import observe, reset_difference, step_difference
+from torchtitan_rl_ft.rollout.observations import (
+    Refusals,
+    TooLong,
+    observe,
+    reset_difference,
+    step_difference,
+)
 from torchtitan_rl_ft.rollout.partials import PartialGroup
 from torchtitan_rl_ft.rollout.serving_client import sample_seed
 from torchtitan_rl_ft.rollout.transcript import LIMITS, Outcome
-from torchtitan_rl_ft.task.environments.asking import Cue
+from torchtitan_rl_ft.task.environments.asking import Ask
 from torchtitan_rl_ft.task.environments.pool import Instance, InstanceLost, Step
+from torchtitan_rl_ft.task.environments.protocol import Message, Tool
 from torchtitan_rl_ft.task.plugins.failures import Failure
 from torchtitan_rl_ft.task.plugins.protocols import Prompt, Response, describe_prompt
 from torchtitan_rl_ft.task.plugins.retries import Retries, Tries, Verdict
@@ -122,8 +130,7 @@ class EnvironmentEpisode(Episode):
         return self._goal is not None
 
     def input_ids(self) -> list[int]:
-        row = self._state.row
-        return [*row.prompt_ids, *row.tokens(trailing=True).output_ids]
+        return self._state.row.ids.tolist()
 
     def add_reply(self, reply: Sample) -> None:
         self._act(reply)
@@ -156,7 +163,7 @@ class EnvironmentEpisode(Episode):
         `torchtitan preview` uses this to test whether an environment can be recovered.
         """
         try:
-            instance, start = await self._new_instance(self._cue(0).expected, fresh=True)
+            instance, start = await self._new_instance(self._state.expected(0), fresh=True)
             return await self._catch_up(instance, start)
         except (InstanceLost, ValueError) as e:
             return f"the replay failed: {e}"
@@ -295,7 +302,7 @@ class EnvironmentEpisode(Episode):
             return await self._record_start(start)
         if state.turns and self._environment.pool.recovery == "abandon":
             return await self._end("abandoned", ROLE_RESTARTED)
-        instance, start = await self._new_instance(self._cue(0).expected)
+        instance, start = await self._new_instance(state.expected(0))
         difference = await self._catch_up(instance, start)
         if not difference:
             return await self._record_recovery()
@@ -317,8 +324,8 @@ class EnvironmentEpisode(Episode):
             return False
         try:
             while instance.turn < len(state.observations) and not instance.done:
-                await self._send(instance, instance.turn + 1)
-        except InstanceLost:
+                await self._observe(instance, instance.turn + 1)
+        except (InstanceLost, ValueError):
             return False
         try:
             if state.outcome and instance.turn == len(state.observations):
@@ -359,24 +366,41 @@ class EnvironmentEpisode(Episode):
             self._unreported = recovery
 
     async def _new_instance(
-        self, expected: str = "", *, fresh: bool = False
+        self, expected: Sequence[str] = (), *, fresh: bool = False
     ) -> tuple[Instance, EpisodeStart]:
         """Get an instance, and reset it. After a failure, or with `fresh`, it is in a new worker.
 
         Return the instance, and the episode's first record with its prompt's tokens. In a recovery,
-        `expected` identifies the agent's first request in the journal; see `Cue.expected`.
+        `expected` identifies the agent's first requests in the journal; see `Cue.expected`.
         """
         self._release()
         pool = self._environment.pool
         instance = self._instance = await pool.acquire(fresh=fresh or self._tries is not None)
         instance.name(f"episode {self.index + 1} of {describe_prompt(self._prompt)}")
-        messages, tools = await self._call(instance.reset(self._data_row(), self._seed, expected))
+        key = next(iter(expected), "")
+        messages, tools = await self._call(instance.reset(self._data_row(), self._seed, key))
         if not self.is_retrying:
             self._got_past_failure()
-        prompt_ids = self._environment.chat.open(self._prompt, messages, tools).prompt_ids
-        episode_id = secrets.token_hex(8)
-        return instance, EpisodeStart(
-            episode_id, messages, tools, prompt_ids, 0.0, instance.first_ask, instance.hash_seed
+        first = start = self._start(instance, messages, tools, instance.first_ask)
+        refusals, limit = Refusals(expected), self._config.rollout.max_prompt_tokens
+        while self._state.serves and start.ask and len(start.prompt_ids) > limit:
+            cue = refusals.add(start.ask, TooLong(len(start.prompt_ids), limit))
+            step = cue and await self._call(instance.step({}, start.id, 0, cue))
+            if not (step and step.ask):  # the agent has nothing shorter
+                return instance, first
+            ask = replace(step.ask, opens=False, tools=[])
+            start = self._start(instance, step.messages, step.ask.tools, ask)
+        start.refused = refusals.keys
+        return instance, start
+
+    def _start(
+        self, instance: Instance, messages: list[Message], tools: list[Tool], ask: Ask | None
+    ) -> EpisodeStart:
+        """Return the first record of an episode that begins with these messages."""
+        arguments = ask.arguments if ask else {}
+        ids = self._environment.chat.open(self._prompt, messages, tools, arguments).prompt_ids
+        return EpisodeStart(
+            secrets.token_hex(8), messages, tools, ids, 0.0, ask, instance.hash_seed
         )
 
     def _data_row(self) -> dict[str, Any]:
@@ -419,47 +443,59 @@ class EnvironmentEpisode(Episode):
         # class has state, and lacks a snapshot if an earlier job ran it with another recovery, so
         # its steps are repeated.
         if not resumes or self._config.environment.factory:
-            for turn in range(1, len(state.observations) + 1):
-                step = await self._send(instance, turn)
-                if change := step_difference(state, turn, step, mask):
+            for turn, journaled in enumerate(state.observations, 1):
+                try:
+                    _, observation = await self._observe(instance, turn)
+                    change = step_difference(journaled, observation, mask)
+                except ValueError as e:
+                    change = str(e)
+                if change:
                     return f"the replay of turn {turn} gave another result: {change}"
         return None
 
     async def _step(self, instance: Instance) -> None:
         """Pass the newest reply to the environment, and journal the observation that it returns."""
-        step = await self._send(instance, len(self._state.turns))
-        observation = observe(self._state, len(self._state.turns), step)
+        step, observation = await self._observe(instance, len(self._state.turns))
         observation.took_s, observation.extras = self.times.unsettled_s, step.extras
         await self._record(observation, step.snapshot)
 
-    def _cue(self, number: int) -> Cue:
-        """Return the information that accompanies reply `number` to the environment. 0 stands for
-        the reset."""
-        return self._state.cue(number, self.index)
+    async def _observe(self, instance: Instance, number: int) -> tuple[Step, Observation]:
+        """Step the environment with reply `number`, and tokenize the result. An agent's requests
+        are refused until one fits. Raises ValueError if the chat template refuses the messages."""
+        state = self._state
+        assert state.start is not None
+        refusals, step = Refusals(state.expected(number)), await self._send(instance, number)
+        while True:
+            try:
+                observation = await observe(state, number, step)
+            except TooLong as e:
+                assert step.ask is not None
+                if cue := refusals.add(step.ask, e):
+                    step = await self._call(instance.step({}, state.start.id, number, cue))
+                else:
+                    step = replace(step, messages=[], done=True, ask=None)
+            else:
+                observation.refused = refusals.keys
+                return step, observation
 
     async def _send(self, instance: Instance, number: int) -> Step:
         """Step the environment with reply `number`, counted from 1, and return the result."""
         state = self._state
-        turn = self._state.turns[number - 1]
         assert state.start is not None
-        message = state.sent(turn)
-        cue = self._cue(number)
-        step = await self._call(instance.step(message, state.start.id, number, cue))
-        # The agent has begun a new conversation, so the caller will tokenize a whole prompt. Let
-        # other tasks run before that long piece of work.
-        if step.ask and step.ask.opens:
-            await fairness.turn(sum(len(each["content"]) for each in step.messages))
-        return step
+        message, cue = state.sent(state.turns[number - 1]), state.cue(number, self.index)
+        return await self._call(instance.step(message, state.start.id, number, cue))
 
     async def _finish(self, instance: Instance, outcome: Outcome) -> None:
         """Get the episode's rewards from its instance, and journal the end of the episode."""
-        await fairness.turn(sum(row.used for row in self._state.rows))
+        await fairness.turn(sum(len(row.ids) for row in self._state.rows))
         reward = await self._call(instance.get_reward())
         scores = dict.fromkeys(self._environment.hosted_rewards(self._prompt), Score())
         for spec in [] if instance.model_error else scores:
             scores[spec] = await self._hosted_score(instance, spec)
             if scores[spec].error:
                 break
+        if instance.model_error and outcome == "done":  # at the agent's own max_tokens
+            outcome = "length"
         took_s = self.times.unsettled_s
         await self._record(
             End(outcome, instance.model_error, took_s, reward, scores, instance.extras)
@@ -499,14 +535,14 @@ class EnvironmentEpisode(Episode):
         self.row_label = state.row.label
         self.stop = state.ask.stop
         self.request_suffix = f".{state.start.id}.{self.replies}"
-        limit = self._config.environment.max_reply_tokens
-        self.max_reply_tokens = min(state.room, limit or state.room)
+        self.max_reply_tokens = state.room
 
     def _set_result(self, end: End) -> None:
         """Set the attributes that describe a finished episode: its rows, transcript and rewards."""
         state = self._state
         section = self._config.environment
-        (self.prompt_ids, self.sample), *self.later_rows = state.trained_rows()
+        (prompt_ids, self.sample), *self.later_rows = state.trained_rows()
+        self.prompt_ids = list(prompt_ids)
         self.transcript = state.transcript()
         self.collected = state.reward
         reward = state.reward
@@ -517,7 +553,9 @@ class EnvironmentEpisode(Episode):
         if end.outcome in ("error", "timeout"):
             self.penalty = section.penalty(timed_out=end.outcome == "timeout")
         elif end.error and end.outcome in LIMITS:  # the agent has raised at its limit
-            self.penalty = LOWEST if section.error_reward is None else section.error_reward
+            self.penalty = section.error_reward
+            if self.penalty is None and section.lenient:
+                self.penalty = LOWEST
         if end.error or end.outcome not in ("done", *LIMITS):
             self.fixed_reward, self.failure = math.nan, end.error
         self.over = True

@@ -7,6 +7,7 @@ while await episode.wants_reply():
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Sequence
 from typing import NamedTuple
 
 from torchtitan_rl_ft.journal.samples import Sample
@@ -24,7 +25,7 @@ class GroupDropped(Exception):
 class Row(NamedTuple):
     """One sequence of tokens to train on."""
 
-    prompt_ids: list[int]
+    prompt_ids: Sequence[int]
     sample: Sample
     """All tokens after the prompt."""
 

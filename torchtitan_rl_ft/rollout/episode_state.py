@@ -4,14 +4,17 @@
 
 A Recovery can stand anywhere in between. Another Start begins the episode again.
 
-An agent's observation names the row that it and the next reply belong to, and can open a new one.
+An agent's observation names the conversation that it and the next reply belong to, and can open a
+new one. A conversation has one row of tokens, and gets another whenever the context of a request
+does not begin with that row.
 """
 
 from __future__ import annotations
 
 import functools
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
+from typing import Any
 
 from msgspec import Struct
 
@@ -21,6 +24,7 @@ from torchtitan_rl_ft.rollout.episode import Row
 from torchtitan_rl_ft.rollout.episode_end import End
 from torchtitan_rl_ft.rollout.serving_client import row_label
 from torchtitan_rl_ft.rollout.transcript import Outcome, Transcript
+from torchtitan_rl_ft.task.data.contexts import Contexts
 from torchtitan_rl_ft.task.data.dialogue import ChatFormat, Dialogue
 from torchtitan_rl_ft.task.environments.asking import END, Ask, Cue
 from torchtitan_rl_ft.task.environments.protocol import Message, Tool
@@ -40,6 +44,9 @@ class EpisodeStart(Struct, tag=True, omit_defaults=True):
     hash_seed: str = ""
     """That of the worker, which a fork takes from the script."""
 
+    refused: list[str] = []
+    """The keys of an agent's requests before this one, which were too long."""
+
 
 class Reply(Struct, tag=True):
     """Durable before the environment sees it."""
@@ -50,13 +57,14 @@ class Reply(Struct, tag=True):
 class Observation(Struct, tag=True, omit_defaults=True):
     messages: list[Message]
     ids: Ids
-    """All tokens between the row's last reply and its next one, or the prompt of a new row."""
+    """All tokens between the row's last reply and its next one, or the prompt of a new row without
+    the `shared` tokens."""
 
     reward: float | None
     done: bool
     took_s: float
     ask: Ask | None = None
-    """None: the row of the last reply goes on."""
+    """None: the conversation of the last reply goes on."""
 
     digest: str = ""
     """See `Step.digest`."""
@@ -64,12 +72,22 @@ class Observation(Struct, tag=True, omit_defaults=True):
     extras: dict[str, float] = {}
     """The figures that came with `reward`."""
 
+    shared: int | None = None
+    """If the conversation goes on in a new row: how many tokens of its last row begin that one."""
+
+    refused: list[str] = []
+    """The keys of the requests that the agent sent since the reply, and that were too long."""
+
     def __post_init__(self) -> None:
         self.ids = Column("i", self.ids)
 
     @property
     def opens(self) -> bool:
         return bool(self.ask and self.ask.opens)
+
+    @property
+    def cut_messages(self) -> int:
+        return sum(message.get("cut") is True for message in self.news)
 
     @property
     def news(self) -> list[Message]:
@@ -92,6 +110,12 @@ class Turn:
     ask: Ask
     """What the reply answers."""
 
+    row: int
+    """Its place in `EpisodeState.rows`."""
+
+    request: list[Message]
+    """The messages of its request, as the model saw them, if the chat template rendered those."""
+
     prompt_tokens: int
     """The length of its row before the reply."""
 
@@ -104,21 +128,53 @@ class Turn:
     sent: Message | None = None
     """`message` as the environment gets it, once that was needed."""
 
+    @property
+    def total_tokens(self) -> int:
+        """The length of its row after the reply."""
+        return self.prompt_tokens + len(self.reply.output_ids)
+
+    @property
+    def is_truncated(self) -> bool:
+        """Whether a limit of the job has cut the reply. The agent's own does not count."""
+        is_full = 0 < self.ask.max_tokens <= len(self.reply.output_ids)
+        return self.reply.finish_reason == "length" and not is_full
+
+
+@dataclass
+class Conversation:
+    opening: Ask
+    """Has its tools and its arguments for the chat template."""
+
+    limit: int
+    """The most tokens in a context and its reply."""
+
+    row: int
+    """The place of its newest row in `EpisodeState.rows`."""
+
+    request: list[Message]
+    """See `Turn.request`."""
+
 
 @dataclass
 class RowState:
     prompt: list[Message]
+    """If the row continues a conversation: from the first message that its request has changed."""
+
+    continues: int | None
+    """The place of the conversation's last row, if it had one."""
+
     prompt_ids: Ids
     dialogue: Dialogue
     label: int
     """See `row_label`."""
 
-    parts: list[Turn | Observation] = field(default_factory=list)
-    used: int = 0
-    """The number of tokens in `parts`."""
+    ids: Ids
+    """The tokens of the prompt and of `parts`."""
 
-    def tokens(self, *, trailing: bool) -> Sample:
-        """All tokens after the prompt. `trailing`: also an observation after the last reply."""
+    parts: list[Turn | Observation] = field(default_factory=list)
+
+    def tokens(self) -> Sample:
+        """All tokens after the prompt, up to the end of the last reply."""
         row = Sample()
         for part in self.parts:
             if isinstance(part, Turn):
@@ -127,7 +183,7 @@ class RowState:
                 row.output_ids += reply.output_ids
                 row.logprobs += reply.logprobs
                 row.versions += reply.versions
-            elif trailing or part is not self.parts[-1]:
+            elif part is not self.parts[-1]:
                 row.output_ids += part.ids
                 row.logprobs += Column("f", [0.0]) * len(part.ids)
                 row.versions += Column("i", [NOT_SAMPLED]) * len(part.ids)
@@ -136,18 +192,24 @@ class RowState:
         row.max_version = max((reply.max_version for reply in replies), default=0)
         return row
 
-    def messages(self) -> list[Message]:
-        return [m for p in self.parts for m in ([p.message] if isinstance(p, Turn) else p.messages)]
+    def transcript(self) -> dict[str, Any]:
+        """See `Transcript.rows`."""
+        parts = ([p.message] if isinstance(p, Turn) else p.messages for p in self.parts)
+        found = {"prompt": self.prompt, "messages": [m for part in parts for m in part]}
+        return found if self.continues is None else found | {"continues": self.continues}
 
 
 class EpisodeState:
     def __init__(self, config: Sections, chat: ChatFormat, prompt: Prompt, held_out: bool) -> None:
-        self._config, self.chat = config, chat
-        self.open_dialogue = functools.partial(chat.open, prompt)
+        self._config, self._chat, self._prompt = config, chat, prompt
+        self.contexts = Contexts(chat, prompt)
+        self.serves = config.environment.serves_requests
+        self.max_turns = config.environment.max_turns
         self.max_tokens = config.rollout.response_limit(held_out)
         self.max_row_tokens = config.rollout.max_prompt_tokens + self.max_tokens
         self.start: EpisodeStart | None = None
         self.rows: list[RowState] = []
+        self.conversations: list[Conversation] = []
         self.ask = Ask()
         """What the next reply is for."""
         self.turns: list[Turn] = []
@@ -161,7 +223,9 @@ class EpisodeState:
             case EpisodeStart():
                 self.restarts += bool(self.turns)
                 self.start, self.rows, self.ask = record, [], record.ask or Ask()
-                self._open(record.messages, record.tools, Column("i", record.prompt_ids))
+                self.conversations, ids = [], Column("i", record.prompt_ids)
+                opening = replace(self.ask, tools=record.tools)
+                self._begin(opening, record.messages, ids, len(ids) + self.max_tokens)
                 self.turns, self.snapshot = [], None
                 self._recovery_s += self._tool_s
                 self._tool_s = record.took_s
@@ -175,17 +239,20 @@ class EpisodeState:
                     stop=self.ask.stop,
                     tool_choice=self.ask.tool_choice,
                 )
-                before = len(row.prompt_ids) + row.used
-                self.turns.append(Turn(sample, message, self.ask, before, after))
+                conversation = self.conversations[self.ask.row]
+                place = conversation.row, conversation.request, len(row.ids)
+                self.turns.append(Turn(sample, message, self.ask, *place, after))
                 row.parts.append(self.turns[-1])
-                row.used += len(sample.output_ids)
+                row.ids += sample.output_ids
             case Observation():
                 self.ask = record.ask or Ask(self.ask.row)
                 if record.opens:
-                    self._open(record.messages, self.ask.tools, record.ids)
+                    # A later prompt holds history, so it may exceed rollout.max_prompt_tokens, at
+                    # the cost of the response.
+                    limit = min(len(record.ids) + self.max_tokens, self.max_row_tokens)
+                    self._begin(self.ask, record.messages, record.ids, limit)
                 else:
-                    self.row.parts.append(record)
-                    self.row.used += len(record.ids)
+                    self._continue(self.conversations[self.ask.row], record)
                 self.turns[-1].observation, self.snapshot = record, snapshot
                 self._tool_s += record.took_s
             case EpisodeRecovery():
@@ -198,14 +265,39 @@ class EpisodeState:
                 self.end = record
                 self._tool_s += record.took_s
 
-    def _open(self, prompt: list[Message], tools: list[Tool], ids: Ids) -> None:
+    def _begin(self, opening: Ask, messages: list[Message], ids: Ids, limit: int) -> None:
+        self.conversations.append(Conversation(opening, limit, len(self.rows), messages))
+        self._open_row(self.conversations[-1], ids, messages, None)
+
+    def _continue(self, conversation: Conversation, record: Observation) -> None:
+        ask, row = self.ask, self.row
+        if ask.echo:
+            conversation.request = [*conversation.request[: ask.kept], *ask.echo, *record.messages]
+        if record.shared is None:
+            row.parts.append(record)
+            row.ids += record.ids
+        else:
+            ids = Column("i", row.ids[: record.shared] + record.ids)
+            self._open_row(conversation, ids, [*ask.echo, *record.messages], conversation.row)
+
+    def _open_row(
+        self, conversation: Conversation, ids: Ids, prompt: list[Message], continues: int | None
+    ) -> None:
         label = row_label([*(row.prompt_ids for row in self.rows), ids])
-        self.rows.append(RowState(prompt, ids, self.open_dialogue(prompt, tools), label))
+        messages, opening = conversation.request, conversation.opening
+        dialogue = self._chat.open(self._prompt, messages, opening.tools, opening.arguments, ids)
+        conversation.row = len(self.rows)
+        self.rows.append(RowState(prompt, continues, ids, dialogue, label, Column("i", ids)))
+
+    @functools.cached_property
+    def is_opaque(self) -> bool:
+        """See `ChatFormat.is_opaque`."""
+        return self._chat.is_opaque(self._prompt)
 
     @property
     def row(self) -> RowState:
         """The row of the next reply."""
-        return self.rows[self.ask.row]
+        return self.rows[self.conversations[self.ask.row].row]
 
     @property
     def observations(self) -> list[Observation]:
@@ -213,11 +305,14 @@ class EpisodeState:
 
     @property
     def room(self) -> int:
-        """How many more tokens `row` can take. A later row's prompt holds history, so it may exceed
-        rollout.max_prompt_tokens, at the cost of the response."""
-        after_prompt = self.max_row_tokens - len(self.row.prompt_ids)
-        limit = min(self.max_tokens, after_prompt) if self.ask.row else self.max_tokens
-        return limit - self.row.used
+        """How many tokens the next reply may have."""
+        section = self._config.environment
+        limits = [self.max_tokens, self.conversations[self.ask.row].limit - len(self.row.ids)]
+        limits += filter(None, [section.max_reply_tokens, self.ask.max_tokens])
+        if section.max_episode_tokens:
+            sampled = sum(len(turn.reply.output_ids) for turn in self.turns)
+            limits.append(section.max_episode_tokens - sampled)
+        return min(limits)
 
     @property
     def outcome(self) -> Outcome | None:
@@ -225,11 +320,11 @@ class EpisodeState:
         if not self.turns:
             return None
         last = self.turns[-1]
-        if last.observation is None:
-            return "length" if last.reply.finish_reason == "length" else None
+        if last.observation is None:  # only an agent gets a truncated reply
+            return "length" if last.is_truncated and not self.serves else None
         if last.observation.done:
-            return "done"
-        if len(self.turns) >= self._config.environment.max_turns:
+            return "length" if last.is_truncated or last.observation.refused else "done"
+        if len(self.turns) >= self.max_turns:
             return "max_turns"
         return "length" if self.room <= 0 else None
 
@@ -252,11 +347,7 @@ class EpisodeState:
 
     def trained_rows(self) -> list[Row]:
         """The rows that have a reply, or else one without tokens after its prompt."""
-        rows = [
-            Row(row.prompt_ids.tolist(), row.tokens(trailing=False))
-            for row in self.rows
-            if row.parts
-        ]
+        rows = [Row(row.prompt_ids, row.tokens()) for row in self.rows if row.parts]
         rows = rows or [Row(self.start.prompt_ids if self.start else [], Sample())]
         for row in rows:
             row.sample.finish_reason = "length" if self.outcome == "length" else "stop"
@@ -270,23 +361,26 @@ class EpisodeState:
                 turn.sent = turn.message | {"text": self.text(turn, opening_tag=True)}
         return turn.sent
 
+    def expected(self, number: int) -> list[str]:
+        """The keys of the agent's requests that the journal has after reply `number`, or after
+        `reset` if that is 0. All but the last were too long. END stands for the agent's end."""
+        journaled = self.turns[number - 1].observation if number else self.start
+        if journaled is None:
+            return []
+        if isinstance(journaled, Observation) and journaled.done:
+            return [*journaled.refused, END]
+        return [*journaled.refused, journaled.ask.key] if journaled.ask else []
+
     def cue(self, number: int, sample: int) -> Cue:
-        """For the step after reply `number`, or for `reset` if that is 0. `sample` is the
-        episode's number in its group."""
-        turn = self.turns[number - 1] if number else None
-        journaled = turn.observation if turn else self.start
-        expected = journaled.ask.key if journaled and journaled.ask else ""
-        if turn is None:
-            return Cue(expected=expected)
-        if turn.observation and turn.observation.done:
-            expected = END
-        place = f"{sample}.{self.rows[turn.ask.row].label}.{turn.prompt_tokens}"
+        """For the step after reply `number`. `sample` is the episode's number in its group."""
+        turn, expected = self.turns[number - 1], next(iter(self.expected(number)), "")
+        place = f"{sample}.{self.rows[turn.row].label}.{turn.prompt_tokens}"
         tokens, reason = len(turn.reply.output_ids), str(turn.reply.finish_reason)
         return Cue(turn.prompt_tokens, tokens, reason, expected, place)
 
     def text(self, turn: Turn, *, opening_tag: bool) -> str:
         """See `Dialogue.text`."""
-        dialogue, ids = self.rows[turn.ask.row].dialogue, turn.reply.output_ids
+        dialogue, ids = self.rows[turn.row].dialogue, turn.reply.output_ids
         return dialogue.text(ids, after=turn.after, stop=turn.ask.stop, opening_tag=opening_tag)
 
     def last_text(self, prompt: str) -> str:
@@ -295,14 +389,14 @@ class EpisodeState:
             return ""
         turn = self.turns[-1]
         text = self.text(turn, opening_tag=False)
-        return self.rows[turn.ask.row].dialogue.tag_before(text, prompt, turn.after) + text
+        return self.rows[turn.row].dialogue.tag_before(text, prompt, turn.after) + text
 
     def open_thought(self) -> str:
         """The start tag of the thought in which the last reply begins, if any."""
         if not self.turns:
             return ""
         turn = self.turns[-1]
-        return self.rows[turn.ask.row].dialogue.thinking_at(turn.after).opened
+        return self.rows[turn.row].dialogue.thinking_at(turn.after).opened
 
     def messages(self, *, trailing: bool) -> list[Message]:
         """What followed the first prompt, in all rows, in the order of time. `trailing`: also an
@@ -317,6 +411,8 @@ class EpisodeState:
     def transcript(self) -> Transcript:
         assert self.end is not None
         rows = self.rows if len(self.rows) > 1 else []
+        observations = self.observations
+        errors = sum(bool(m.get("error")) for o in observations for m in o.news)
         return Transcript(
             prompt=self.start.messages if self.start else [],
             messages=self.messages(trailing=True),
@@ -324,10 +420,12 @@ class EpisodeState:
             error=self.end.error,
             turns=len(self.turns),
             calls=sum(len(turn.message.get("tool_calls", ())) for turn in self.turns),
-            call_errors=sum(bool(m.get("error")) for o in self.observations for m in o.news),
+            call_errors=errors + sum(o.ask.unseen_errors for o in observations if o.ask),
             recoveries=self._recoveries,
             restarts=self.restarts,
             tool_s=self._tool_s,
             recovery_s=self._recovery_s,
-            rows=[{"prompt": row.prompt, "messages": row.messages()} for row in rows],
+            rows=[row.transcript() for row in rows],
+            cut_messages=sum(o.cut_messages for o in observations),
+            refused_requests=sum(len(r.refused) for r in (self.start, *observations) if r),
         )

@@ -65,7 +65,7 @@ class ScoredGroup:
     episode can have several.
     """
 
-    prompts: list[list[int]]
+    prompts: list[Sequence[int]]
     """The prompt tokens of each row, in the order of `samples`. An episode's rows are adjacent."""
 
     samples: list[Sample]
@@ -445,6 +445,7 @@ async def _sharing_requests(episodes: Sequence[Episode]) -> list[list[Episode]]:
         await asyncio.wait(acting, timeout=RESET_WAIT_S)
     idle = [e for e in episodes if e.acting is None or e.acting.done()]
     ready = [e for e in idle if await e.wants_reply() and not e.replies]
-    shared = [e for e in ready if (e.prompt_ids, e.stop) == (ready[0].prompt_ids, ready[0].stop)]
+    asked = [(e.prompt_ids, e.stop, e.max_reply_tokens) for e in ready]
+    shared = [e for e, request in zip(ready, asked, strict=True) if request == asked[0]]
     alone = [[e] for e in episodes if e not in shared]
     return [shared, *alone] if shared else alone

@@ -71,7 +71,7 @@ class _Model:
     def encode(self, question: _Question) -> list[int]:
         """No text of a message becomes a control token. Raises ValueError, ConfigError."""
         style = self._style(json.dumps(question.chat_template_kwargs))
-        if not (ids := self._quoter.encode(style.prompt(question.messages, []))):
+        if not (ids := self._quoter.encode(style.prompt(question.messages, [], False, {}))):
             raise ValueError("it is empty")
         return ids
 
@@ -82,7 +82,7 @@ class _Model:
                 f"rl.reward: the chat template of Judge({self.name!r}) does not use {unused[0]!r}: "
                 "remove it from chat_template_kwargs"
             )
-        return Style(self._chat, self._quoter, token_forms=(), arguments=arguments, tools=[])
+        return Style(self._chat, self._quoter, (), json.dumps([arguments, []]), served=False)
 
 
 @dataclass(frozen=True)

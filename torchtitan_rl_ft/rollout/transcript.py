@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Literal
+from typing import Any, Literal
 
 from msgspec import Struct
 
@@ -42,8 +42,15 @@ class Transcript(Struct):
     recovery_s: float
     """Time in calls that a lost worker did not finish, and in replays."""
 
-    rows: list[dict[str, list[Message]]] = []
-    """The "prompt" and the "messages" of each row, if there are several."""
+    rows: list[dict[str, Any]] = []
+    """The "prompt" and the "messages" of each row, if there are several. If a row "continues" the
+    conversation of another, its prompt leaves out the messages that have stayed the same."""
+
+    cut_messages: int = 0
+    """The observations that lost their middle."""
+
+    refused_requests: int = 0
+    """The requests of its agent that were too long."""
 
 
 def sums_of(transcripts: Iterable[Transcript]) -> EpisodeSums:

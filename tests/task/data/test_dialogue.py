@@ -356,12 +356,15 @@ def test_mistral_calls(tmp_path, written, text, deployable):
     ("more", "text"),
     [([], ""), ([say("user", "U")], "[INST]U[/INST]"), ([say("assistant", "")], "<|close|>")],
 )
-def test_mistral_takes_any_history_of_an_agent(tmp_path, more, text):
-    model = mistral(tmp_path, f" {LISTED}", agent="agent.py:play")
+@pytest.mark.parametrize("lenient", [False, True])
+def test_mistral_takes_any_history_of_an_agent(tmp_path, more, text, lenient):
+    model = mistral(tmp_path, f" {LISTED}", agent="agent.py:play", lenient=lenient)
+    # The template accepts a history that ends with results, and drops two texts from it.
+    start = "SQ[/INST]So." if more or lenient else "Q[/INST]"
     called = say("assistant", "So.", tool_calls=[new_call("f", "{}") | {"id": "call_1"}])
     chat = [say("system", "S"), say("user", "Q"), called, say("tool", "R"), *more]
     assert model.text(model.open(chat).prompt_ids) == (
-        f"{json.dumps(TOOLS)}[INST]SQ[/INST]So.[TOOL_CALLS] "
+        f"{json.dumps(TOOLS)}[INST]{start}[TOOL_CALLS] "
         f"{LIST.replace('abcDEF123', 'call00001')}"
         f"<|close|>[TOOL_RESULTS]call00001:R{text}"
     )

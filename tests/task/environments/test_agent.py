@@ -21,12 +21,12 @@ from support.scripted_agents import ASK, MORE, ROW, TOOLS, call, client, result,
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.task.environments import exchanges
 from torchtitan_rl_ft.task.environments.adapters import agent
-from torchtitan_rl_ft.task.environments.asking import END, Cue, ModelError, Unsupported
+from torchtitan_rl_ft.task.environments.asking import END, Cue, ModelError, Rules, Unsupported
 from torchtitan_rl_ft.task.environments.endpoint import Endpoint
 from torchtitan_rl_ft.task.environments.masking import Mask
 from torchtitan_rl_ft.task.environments.openai_format import Refusal
 
-warnings, load, chatting = scripted_agents.warnings, scripted_agents.load, scripted_agents.chatting
+load, chatting = scripted_agents.load, scripted_agents.chatting
 
 
 def tool_loop(base_url, api_key, model, row, stream=False):
@@ -46,6 +46,7 @@ def tool_loop(base_url, api_key, model, row, stream=False):
 
 
 ANN, BOB = result('id-Ann {"who": "Ann"}'), result('id-Bob {"who": "Bob"}')
+AS_SENT = [BOB | {"tool_call_id": "id-Bob"}, ANN | {"tool_call_id": "id-Ann"}]
 
 
 @pytest.mark.parametrize("stream", [False, True])
@@ -53,17 +54,20 @@ def test_requests_are_the_observations_also_in_a_replay(load, stream):
     env = load(tool_loop, stream=stream)
     for answer, reward in [("Oslo", 1.0), ("Bern", 0.0)]:
         assert env.reset(ROW, 0) == ([ASK], TOOLS)
-        assert env.step(say("", call("Ann"), call("Bob"))) == ([ANN, BOB], None, False)
+        assert env.step(say("", call("Ann"), call("Bob"))) == (AS_SENT, None, False)
         assert env.step(say(answer)) == ([], None, True)
         assert env.get_reward() == reward
         env.close()
 
 
-def test_a_malformed_call_is_answered_without_the_agent(load):
+@pytest.mark.parametrize("keeps", [False, True])
+def test_a_malformed_call_is_answered_without_the_agent(load, keeps):
     env, bad, error = load(tool_loop), call("Eve", error="no JSON"), result("no JSON", error=True)
+    env.rules = Rules(keep_thinking=keeps)
     env.reset(ROW, 0)
-    assert env.step(say("", bad)) == ([error], None, False)
-    assert env.step(say("", call("Ann"), bad, call("Bob")))[0] == [ANN, error, BOB]
+    assert env.step(say("", bad)) == ([error], None, False) and env.ask.corrects
+    seen = env.step(say("", call("Ann"), bad, call("Bob")))[0]
+    assert (seen, env.ask.unseen_errors) == (([ANN, error, BOB], 0) if keeps else (AS_SENT, 1))
     env.step(say())
     assert env.get_reward() == 1
 
@@ -79,7 +83,9 @@ def test_an_echo_is_compared_by_meaning(chatting):
 
     env = chatting(play)
     env.reset(ROW, 0)
-    assert env.step(say("\n", call("Ann")) | {"reasoning_content": "hm"})[0] == [result("é")]
+    seen = env.step(say("\n", call("Ann")) | {"reasoning_content": "hm"})[0]
+    assert seen == [result("é", tool_call_id="own")]
+    assert (env.ask.kept, env.ask.echo) == (2, [say("", call("Ann", id="own"))])
     env.step(say())
     assert env.get_reward() is None
 
@@ -94,6 +100,14 @@ def test_an_echo_is_compared_by_meaning(chatting):
         ({"stop": [1]}, "invalid_request", "stop must be"),
         ({"response_format": {"type": "regex"}}, "invalid_request", "'regex'"),
         ({"n": 2}, "unsupported_parameter", "remove n"),
+        ({"presence_penalty": 1}, "unsupported_parameter", "presence_penalty = 1"),
+        ({"reasoning_effort": "low"}, "unsupported_parameter", "environment.ignore_parameters"),
+        ({"max_tokens": 0}, "unsupported_parameter", "max_tokens = 0"),
+        (
+            {"extra_body": {"chat_template_kwargs": {"tools": []}}},
+            "unsupported_parameter",
+            "kwargs",
+        ),
     ],
 )
 def test_a_refusal_reaches_the_client_and_fails_the_episode(chatting, second, code, text):
@@ -369,11 +383,19 @@ def test_an_agent_that_cancels_scores_unless_the_job_was_slow(load, monkeypatch,
         assert (env.step(say()), env.get_reward()) == (([], None, True), 0)
 
 
-def test_only_unusual_parameters_without_effect_are_named(chatting, warnings):
-    usual = {"temperature": 0.7, "max_tokens": 512, "n": 1, "top_p": None}
-    chatting(lambda create: create(messages=[ASK], presence_penalty=1, **usual)).reset(ROW, 0)
-    assert {text.split()[4] for text in warnings} == {"presence_penalty"}
-    warnings.clear()
+@pytest.mark.parametrize(
+    ("rules", "max_tokens"),
+    [
+        (Rules(ignore_parameters=["presence_penalty"]), 512),
+        (Rules(ignore_parameters=["presence_penalty", "max_tokens"]), 0),
+        (Rules(lenient=True), 0),
+    ],
+)
+def test_the_user_can_have_parameters_ignored(chatting, rules, max_tokens):
+    usual = {"temperature": 0.7, "max_tokens": 512, "n": 1, "top_p": None, "frequency_penalty": 0}
+    env = chatting(lambda create: create(messages=[ASK], presence_penalty=1, **usual))
+    env.rules = rules
+    assert env.reset(ROW, 0) == ([ASK], []) and env.ask.max_tokens == max_tokens
 
 
 def test_an_unused_prompt_is_refused(chatting):

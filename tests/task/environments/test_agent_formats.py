@@ -14,7 +14,7 @@ from support.scripted_agents import ASK, MORE, ROW, TOOLS, call, client, result,
 from torchtitan_rl_ft.task.environments.asking import Cue
 from torchtitan_rl_ft.task.environments.openai_format import Refusal
 
-warnings, load, chatting = scripted_agents.warnings, scripted_agents.load, scripted_agents.chatting
+load, chatting = scripted_agents.load, scripted_agents.chatting
 
 FLAT = [{"type": "function", **TOOLS[0]["function"]}]
 RICH = say("Let me see.", call("Åsa"), call("Bob")) | {"reasoning_content": "hm"}
@@ -111,7 +111,9 @@ def test_a_responses_loop_is_one_row(load, history, stream):
 
     env = load(play)
     assert env.reset(ROW, 0) == ([{"role": "system", "content": "Be brief."}, ASK], TOOLS)
-    assert env.step(RICH)[0] == [result('{"who": "Åsa"}'), result('{"who": "Bob"}')]
+    sent = [result(f'{{"who": "{who}"}}', tool_call_id=f"id-{who}") for who in ("Bob", "Åsa")]
+    assert env.step(RICH)[0] == sent
+    assert [each["reasoning_content"] for each in env.ask.echo] == ["hm"]
     assert (env.ask.row, env.step(say())[2], env.get_reward()) == (0, True, 1)
 
 
@@ -163,8 +165,8 @@ def test_stop_strings_and_the_limit_of_one_call_belong_to_a_request(chatting):
     env.reset(ROW, 0)
     env.step(say("", call("Eve", error="no JSON")))
     assert (env.ask.stop, env.ask.opens) == (["Result:"], False)
-    ran, refused = env.step(RICH)[0]
-    assert ran == result("ok") and refused["error"] and "limit is 1" in refused["content"]
+    assert env.step(RICH)[0] == [result("ok", tool_call_id="id-Åsa")]
+    assert env.ask.unseen_errors == 1
     assert (env.ask.stop, env.ask.row) == (["End"], 0)
 
 

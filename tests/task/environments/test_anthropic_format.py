@@ -10,7 +10,7 @@ from support.scripted_agents import ASK, MORE, ROW, TOOLS, call, result, say
 from torchtitan_rl_ft.task.environments.asking import Cue
 from torchtitan_rl_ft.task.environments.openai_format import Refusal
 
-warnings, load = scripted_agents.warnings, scripted_agents.load
+load = scripted_agents.load
 
 FIND = [{"name": "find", "input_schema": {"type": "object"}}]
 RICH = say("Let me see.", call("Åsa"), call("Bob")) | {"reasoning_content": "hm"}
@@ -61,7 +61,11 @@ def test_a_tool_loop_is_one_conversation(messaging, stream, credential):
     env = messaging(play, stream, credential)
     assert env.reset(ROW, 0) == ([{"role": "system", "content": "Hi"}, ASK], TOOLS)
     env.cue = Cue(prompt_tokens=11, completion_tokens=7)
-    assert env.step(RICH)[0] == [result("Oslo"), result("no", error=True), MORE]
+    failed, found = (
+        result("no", error=True, tool_call_id="id-Bob"),
+        result("Oslo", tool_call_id="id-Åsa"),
+    )
+    assert env.step(RICH)[0] == [failed, found, MORE]
     assert not env.ask.opens
     assert env.step(say())[2] and env.get_reward() == 1
     first, last = (Message.model_validate(each.model_dump()) for each in replies)
@@ -92,6 +96,20 @@ def test_the_parameters_reach_the_job(messaging, choice, expected):
     assert (env.ask.tool_choice, env.ask.stop) == (expected, ["End"])
     env.step(say("", call("Ann"), call("Bob")))
     assert env.get_reward() == 1
+
+
+def test_a_request_that_is_too_long_has_anthropics_wording(messaging):
+    def play(create):
+        with pytest.raises(anthropic.BadRequestError, match="too long: 12 tokens > 10 maximum"):
+            create(messages=[ASK])
+        return len(create(messages=[MORE]).content)
+
+    env = messaging(play)
+    env.reset(ROW, 0)
+    env.cue = Cue(prompt_tokens=12, exceeded=10)
+    assert env.step({})[0] == [MORE] and env.ask.max_tokens == 500
+    env.cue = Cue()
+    assert env.step(say())[2] and env.get_reward() == 1
 
 
 def test_a_limit_has_anthropics_reason_and_wording(messaging):

@@ -9,6 +9,8 @@ MEASURES = {
     "turns": "Replies",
     "calls": "Tool calls",
     "call_errors": "Calls that were answered with an error",
+    "cut_messages": "Messages that lost their middle",
+    "refused_requests": "Requests of agents that were too long",
     "recoveries": "Recoveries",
     "restarts": "Restarts after a replay that differed",
     "tool_s": "Time in the environment",

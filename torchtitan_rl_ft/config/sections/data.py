@@ -169,6 +169,9 @@ class TrainSet:
     max_reply_tokens: int | None = None
     """Replaces environment.max_reply_tokens for this set."""
 
+    max_episode_tokens: int | None = None
+    """Replaces environment.max_episode_tokens for this set."""
+
     max_observation_tokens: int | None = None
     """Replaces environment.max_observation_tokens for this set."""
 
@@ -199,7 +202,7 @@ CODE_KEYS = ("tools", "factory", "agent")
 ENVIRONMENT_KEYS = (
     *CODE_KEYS,
     *("options", "python", "workers", "timeout_s", "recovery", "replay_ignore"),
-    *("max_turns", "max_reply_tokens", "max_observation_tokens", "max_calls"),
+    *("max_turns", "max_reply_tokens", "max_episode_tokens", "max_observation_tokens", "max_calls"),
 )
 """The keys of `[environment]` that a `TrainSet` can replace."""
 

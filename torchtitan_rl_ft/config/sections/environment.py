@@ -56,11 +56,16 @@ class EnvironmentSection:
     """Maximum number of replies in an episode."""
 
     max_reply_tokens: Annotated[NonNegativeInt, SHAPES_SAMPLES, SHAPES_SCORES] = 0
-    """Maximum length of one reply. 0: what is left of rollout.max_response_tokens, which covers all
-    replies and observations of an episode."""
+    """Maximum length of one reply. 0: what is left of rollout.max_response_tokens, which covers the
+    replies and observations of a conversation."""
+
+    max_episode_tokens: Annotated[NonNegativeInt, SHAPES_SAMPLES, SHAPES_SCORES] = 0
+    """Maximum number of tokens in all replies of an episode, however often an agent begins a new
+    conversation. 0: no limit besides the others."""
 
     max_observation_tokens: Annotated[PositiveInt, SHAPES_SAMPLES, SHAPES_SCORES] = 2048
-    """Maximum length of one message from the environment. The middle of a longer one is cut out."""
+    """Maximum length of one message from the environment, or of one tool result from an agent. The
+    middle of a longer one is cut out."""
 
     max_calls: Annotated[PositiveInt, SHAPES_SAMPLES, SHAPES_SCORES] = 16
     """Maximum number of tool calls in one reply. Further calls are answered with an error."""
@@ -77,7 +82,7 @@ class EnvironmentSection:
     """The reward of a sample on which a reward or the environment fails repeatedly: a number, or
     "lowest" for the lowest of its prompt group, and at most 0. An episode that reaches a limit
     without a reward also gets it. Applies to every job. None: failed calls are tried again and get
-    no reward, and such an episode gets "lowest"."""
+    no reward, and such an episode gets "lowest", or no reward if its agent has failed there."""
 
     timeout_reward: Annotated[Penalty | None, MUTABLE, SHAPES_REWARD, SHAPES_SCORES] = None
     """Like error_reward, for a call that times out repeatedly. None: error_reward applies."""
@@ -92,6 +97,20 @@ class EnvironmentSection:
     replay_ignore: Annotated[str | list[str], MUTABLE, SHAPES_SAMPLES] = ""
     """A regular expression, or a list of them, for text that may differ when an episode is
     repeated, such as a timestamp. The episode keeps the text that the model saw first."""
+
+    keep_thinking: Annotated[bool, SHAPES_SAMPLES] = False
+    """Show the model its earlier replies to an agent as it sampled them, with thinking that the
+    agent or the chat template drops. Training needs fewer tokens, but the model then sees another
+    context than a server gives it."""
+
+    ignore_parameters: Annotated[list[str], MUTABLE, SHAPES_SAMPLES] = field(default_factory=list)
+    """Parameters of an agent's requests that the job treats as if they were not sent. It refuses
+    any other that it cannot honor."""
+
+    lenient: Annotated[bool, SHAPES_SAMPLES] = False
+    """Answer an agent as releases up to 0.6.0 did: keep thinking, escape and cut all its messages,
+    ignore max_tokens and unknown parameters, end its episode when a conversation is full, and give
+    "lowest" if it then fails. A resumed run of those releases sets this."""
 
     def of_set(self, table: TrainSet) -> EnvironmentSection:
         """This section with the keys of one training set in place of its own."""
@@ -135,6 +154,11 @@ class EnvironmentSection:
     def has_endpoint(self) -> bool:
         """Whether the environment owns the loop, and sends requests for the model's replies."""
         return self.adapter in ("agent", "verifiers")
+
+    @property
+    def serves_requests(self) -> bool:
+        """Whether an agent's requests get the tokens and the errors that a server would give."""
+        return self.has_endpoint and not self.lenient
 
     @property
     def ignored_patterns(self) -> list[str]:

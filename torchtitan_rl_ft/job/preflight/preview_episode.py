@@ -14,7 +14,7 @@ from torchtitan_rl_ft.config.errors import ConfigError, listed
 from torchtitan_rl_ft.config.loading.command_line import Override
 from torchtitan_rl_ft.journal.samples import NOT_SAMPLED, Sample
 from torchtitan_rl_ft.rollout.environment_episode import EnvironmentEpisode
-from torchtitan_rl_ft.rollout.episode import Row
+from torchtitan_rl_ft.rollout.episode import GroupDropped, Row
 from torchtitan_rl_ft.rollout.episode_state import Turn
 from torchtitan_rl_ft.rollout.input_checks import Inputs, Warn
 from torchtitan_rl_ft.rollout.job_environment import JobEnvironment
@@ -29,7 +29,7 @@ CLOCK_TICK_S = 1.0
 _OUTCOMES = {
     "unfinished": "scored as it stands; add a --response to go on",
     "max_turns": "it reached environment.max_turns",
-    "length": "it reached rollout.max_response_tokens or environment.max_reply_tokens",
+    "length": "it reached a limit on tokens, such as rollout.max_response_tokens",
 }
 
 
@@ -37,11 +37,21 @@ async def play(
     inputs: Inputs, environment: JobEnvironment, replies: Sequence[str]
 ) -> EnvironmentEpisode:
     """On the first row. Without replies, the episode is only reset. Raises ConfigError."""
+    try:
+        return await _play(inputs, environment, replies, [])
+    except GroupDropped:  # the caller reports the prompt's length
+        unlimited = Override("rollout.max_prompt_tokens", sys.maxsize)
+        return await _play(inputs, environment, replies, [unlimited])
+
+
+async def _play(
+    inputs: Inputs, environment: JobEnvironment, replies: Sequence[str], overrides: list[Override]
+) -> EnvironmentEpisode:
     resolved, (prompt,) = inputs.own, inputs.prompts(1)
     section = resolved.sections.environment
     overrides = [
+        *overrides,
         Override("environment.max_turns", min(section.max_turns, len(replies))),
-        Override("rollout.max_prompt_tokens", sys.maxsize),  # the caller reports the length
     ]
     config = resolved.with_overrides(overrides).sections
     limited = replace(environment, config=config)
@@ -96,7 +106,7 @@ def episode_facts(
 
 def _row_facts(row: Row) -> dict[str, list[int]]:
     return {
-        "prompt_ids": row.prompt_ids,
+        "prompt_ids": list(row.prompt_ids),
         "response_ids": list(row.sample.output_ids),
         "loss_mask": [int(version != NOT_SAMPLED) for version in row.sample.versions],
     }
@@ -115,8 +125,11 @@ def _turn_facts(turn: Turn, codec: Codec) -> dict[str, Any]:
     seen = turn.observation
     reply, observed = list(turn.reply.output_ids), list(seen.ids if seen else ())
     return {
-        "row": turn.ask.row,
-        "opens_row": bool(seen and seen.opens),
+        "row": turn.row,
+        "opens_row": bool(seen and (seen.opens or seen.shared is not None)),
+        "shared_tokens": (seen and seen.shared) or 0,
+        "refused_requests": len(seen.refused) if seen else 0,
+        "cut_messages": seen.cut_messages if seen else 0,
         "reply": codec.tokenizer.decode(reply, skip_special_tokens=False),
         "reply_tokens": len(reply),
         "calls": turn.message.get("tool_calls", []),
@@ -135,8 +148,14 @@ def episode_rows(found: dict[str, Any]) -> Iterator[tuple[str, str]]:
         yield f"reply {n}", f"[{turn['reply_tokens']} tokens, with loss{where}]\n{turn['reply']}"
         if found["tools"] or turn["calls"]:
             yield f"calls {n}", "\n".join(map(_call, turn["calls"])) or "none"
+        if refused := turn["refused_requests"]:
+            yield f"too long {n}", f"{refused} of the agent's requests got context_length_exceeded"
         if tokens := turn["observation_tokens"]:
             use = "no loss" if n < len(found["turns"]) else "left out because no reply follows"
+            if shared := turn["shared_tokens"]:
+                use += f", after the first {shared} of the conversation's last row"
+            if turn["cut_messages"]:
+                use += ", cut to environment.max_observation_tokens"
             rows += turn["opens_row"]
             label = f"prompt, row {rows}" if turn["opens_row"] else f"observation {n}"
             yield label, f"[{tokens} tokens, {use}]\n{turn['observation']}"

@@ -45,6 +45,11 @@ def _workers_got_json(stored: Stored) -> bool:
     return is_own and bool(in_file or stored["rl.isolate_rewards"] or has_environment)
 
 
+def _has_agent(stored: Stored) -> bool:
+    factory = stored["environment.factory"]
+    return bool(stored["environment.agent"]) or factory.startswith("verifiers:")
+
+
 ADDED: dict[str, Callable[[Stored], Any]] = {
     "data.guess_text": lambda stored: bool(stored["data.path"]),
     "data.lenient": lambda stored: bool(stored["data.path"]),
@@ -52,6 +57,7 @@ ADDED: dict[str, Callable[[Stored], Any]] = {
         (stored["environment.factory"] or stored["environment.agent"])
         and (stored["data.path"] or ("data.sets" in stored and stored["data.sets"]))
     ),
+    "environment.lenient": _has_agent,
     "rollout.drop_long_prompts": lambda stored: True,
     "rl.clip_against": _clip_against,
     "rl.judge_by": lambda stored: "sum" if stored["rl.dynamic_sampling"] else "",

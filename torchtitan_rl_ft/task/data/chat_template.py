@@ -9,7 +9,7 @@ from __future__ import annotations
 import functools
 import json
 from collections.abc import Mapping, Sequence
-from itertools import takewhile
+from itertools import product, takewhile
 from pathlib import Path
 from typing import Any, override
 
@@ -17,6 +17,7 @@ from jinja2 import Template, meta, nodes
 from jinja2.exceptions import TemplateError
 from jinja2.ext import Extension, loopcontrols
 from jinja2.parser import Parser
+from jinja2.runtime import LoopContext
 from jinja2.sandbox import ImmutableSandboxedEnvironment
 from tokenizers import Tokenizer
 
@@ -30,6 +31,12 @@ from torchtitan_rl_ft.task.data import run_date
 
 _CUT = "<<response continues here>>"
 _TYPED = "<<typed placeholder>>"
+_DICT_ATTRIBUTES = frozenset(dir(dict))
+_HARMLESS = {
+    *product([LoopContext], ["index", "index0", "first", "last"]),
+    *product([str], ["startswith", "endswith", "split", "strip", "lstrip", "rstrip"]),
+    (dict, "get"),
+}
 
 
 class ChatTemplate:
@@ -209,8 +216,21 @@ class _GenerationTag(Extension):
         return nodes.Scope(parser.parse_statements(("name:endgeneration",), drop_needle=True))
 
 
+class _Sandbox(ImmutableSandboxedEnvironment):
+    """Jinja's sandbox, with shortcuts for the two lookups that take most of a template's time."""
+
+    @override
+    def getattr(self, obj: Any, attribute: str) -> Any:
+        kind = type(obj)
+        if kind is dict and attribute not in _DICT_ATTRIBUTES:
+            return obj[attribute] if attribute in obj else self.undefined(obj=obj, name=attribute)
+        if (kind, attribute) in _HARMLESS:
+            return getattr(obj, attribute)
+        return super().getattr(obj, attribute)
+
+
 def _environment() -> ImmutableSandboxedEnvironment:
-    env: Any = ImmutableSandboxedEnvironment(
+    env: Any = _Sandbox(
         trim_blocks=True, lstrip_blocks=True, extensions=[loopcontrols, _GenerationTag]
     )
     env.filters["tojson"] = _to_json

@@ -1,9 +1,9 @@
 """Converts between an episode's chat messages and the tokens that the model sees and writes.
 
-An episode is one sequence of tokens that only grows: the prompt, and then replies and observations
-in turn. A reply is never tokenized again, because that could give other tokens than the model
+A row is one sequence of tokens that only grows: the prompt, and then replies and observations in
+turn. A reply is never tokenized again there, because that could give other tokens than the model
 sampled. To get the tokens that follow a reply, the chat template renders a dummy conversation with
-the same observations.
+the same observations. An agent's requests are instead rendered whole; see contexts.py.
 
 `ChatFormat` belongs to the job, a `Style` to one set of tools and template arguments, and a
 `Dialogue` to one prompt.
@@ -16,7 +16,7 @@ import functools
 import json
 from array import array
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -42,6 +42,9 @@ from torchtitan_rl_ft.task.plugins.protocols import PluginContext, Prompt
 _CACHED = 64
 """How many `Style` objects, and how many `Dialogue` objects, a `ChatFormat` caches."""
 
+Protected = dict[tuple[str, str], str]
+"""The results of `Style.protect` for the contents of messages, by the style's key and the text."""
+
 
 class ChatFormat:
     """Opens dialogues in the chat and tool-call format of the job's model.
@@ -59,7 +62,7 @@ class ChatFormat:
             raise ConfigError(str(e)) from e
         self._limits = config.environment
         self._codec = codec
-        self._quoter = Quoter(codec)
+        self.quoter = Quoter(codec)
         self._warn = warn
         self._once = Once()
         self._token_forms = _token_forms(codec, model_path)
@@ -71,53 +74,97 @@ class ChatFormat:
         environment's `reset`."""
         return copy.deepcopy(self._renderer.inputs(prompt)[0])
 
-    def open(self, prompt: Prompt, messages: Messages, tools: list[dict[str, Any]]) -> Dialogue:
-        """Return the dialogue that begins with the `messages` and `tools` from the environment's
-        `reset`.
+    def is_opaque(self, prompt: Prompt) -> bool:
+        """Return whether the prompt is a formatted chat, which cannot be rendered again."""
+        return self._renderer.is_opaque(prompt, self._renderer.inputs(prompt)[0])
 
-        Recent dialogues are cached, because the episodes of a group usually begin alike. Raises
-        ValueError if the chat template refuses the messages or the tools.
+    def open(
+        self,
+        prompt: Prompt,
+        messages: Messages,
+        tools: list[dict[str, Any]],
+        arguments: Mapping[str, Any] = {},
+        ids: Sequence[int] | None = None,
+    ) -> Dialogue:
+        """Return the dialogue that begins with `messages` and `tools`.
+
+        `arguments` are an agent's own for the chat template. `ids` are the tokens of these
+        messages, if they are known. Otherwise recent dialogues are cached, because the episodes of
+        a group usually begin alike. Raises ValueError if the chat template refuses the messages or
+        the tools.
         """
-        key = (prompt.to_json(), repr((messages, tools)))
+        if ids is not None:
+            return self._dialogue(prompt, messages, tools, arguments, ids)
+        key = (prompt.to_json(), repr((messages, tools, arguments)))
         dialogue = next((dialogue for known, dialogue in self._recent if known == key), None)
         if dialogue is None:
-            dialogue = self._open(prompt, [_normalized(m) for m in messages], tools)
+            ids = self.quoter.encode(self.render(prompt, messages, tools, arguments, {}))
+            if not ids:
+                raise ValueError(
+                    "the prompt is empty; set data.path, or let the environment's reset return one"
+                )
+            dialogue = self._dialogue(prompt, messages, tools, arguments, ids)
             self._recent.appendleft((key, dialogue))
         return dialogue
 
     def shorten(self, text: str) -> str:
         """Shorten `text` to `environment.max_observation_tokens` by removing its middle."""
         limit = self._limits.max_observation_tokens
-        return self._quoter.shorten(clip(text, limit).encode(errors="replace").decode(), limit)
+        return self.quoter.shorten(clip(text, limit).encode(errors="replace").decode(), limit)
 
-    def _open(self, prompt: Prompt, messages: Messages, tools: list[dict[str, Any]]) -> Dialogue:
-        """Render and tokenize the first messages of an episode, and return its dialogue."""
-        own, arguments = self._renderer.inputs(prompt)
-        style = self._style(json.dumps([arguments, tools], default=str))
+    def render(
+        self,
+        prompt: Prompt,
+        messages: Messages,
+        tools: list[dict[str, Any]],
+        arguments: Mapping[str, Any],
+        protected: Protected,
+    ) -> str:
+        """Return the text that `quoter` encodes as the prompt with these messages. `protected` is
+        the caller's cache. Raises like `open`."""
+        messages = [_normalized(m) for m in messages]
+        own, style = self._inputs(prompt, tools, arguments)
         if tools or any("tool_calls" in m for m in messages):
             self._check_calls(style.template, bool(tools))
-        # If the messages end with an assistant's message, the reply normally continues it. But
-        # the adapters "agent" and "verifiers" follow OpenAI's API, where the reply is a new
-        # message. With them, only an assistant's message from the data is continued.
-        new_turn = False
-        if messages and self._limits.adapter in ("agent", "verifiers"):
-            new_turn = messages[-1]["role"] == "assistant" and messages[-1] not in own[-1:]
         if not self._renderer.is_opaque(prompt, own):
-            text = style.prompt(messages, list(map(_normalized, own)), new_turn) if messages else ""
-        elif messages == own and not tools:
-            text = prompt.text
-        else:
-            raise ValueError(
-                "the environment cannot add text or tools to a prompt that is already formatted as "
-                "a chat; let the data source put the messages in Prompt.raw"
-            )
-        ids = self._quoter.encode(text)
-        if not ids:
-            raise ValueError(
-                "the prompt is empty; set data.path, or let the environment's reset return one"
-            )
-        last = messages[-1]
-        start = last["content"] if last["role"] == "assistant" and not new_turn else None
+            if not messages:
+                return ""
+            new_turn = self._is_new_turn(messages[-1], own)
+            return style.prompt(messages, list(map(_normalized, own)), new_turn, protected)
+        if messages == own and not tools:
+            return prompt.text
+        raise ValueError(
+            "the environment cannot add text or tools to a prompt that is already formatted as "
+            "a chat; let the data source put the messages in Prompt.raw"
+        )
+
+    def _inputs(
+        self, prompt: Prompt, tools: list[dict[str, Any]], arguments: Mapping[str, Any]
+    ) -> tuple[Messages, Style]:
+        """Return the data's own messages, and the style of a dialogue with this prompt."""
+        own, usual = self._renderer.inputs(prompt)
+        return own, self._style(json.dumps([{**usual, **arguments}, tools], default=str))
+
+    def _is_new_turn(self, last: dict[str, Any], own: Messages) -> bool:
+        """Return whether the reply does not continue `last`, although that is an assistant's.
+
+        Agents follow OpenAI's API, where the reply is a new message. With them, only an assistant's
+        message from the data is continued.
+        """
+        return self._limits.has_endpoint and last["role"] == "assistant" and last not in own[-1:]
+
+    def _dialogue(
+        self,
+        prompt: Prompt,
+        messages: Messages,
+        tools: list[dict[str, Any]],
+        arguments: Mapping[str, Any],
+        ids: Sequence[int],
+    ) -> Dialogue:
+        own, style = self._inputs(prompt, tools, arguments)
+        last = _normalized(messages[-1])
+        continues = last["role"] == "assistant" and not self._is_new_turn(last, own)
+        start = last["content"] if continues else None
         return Dialogue(ids, start, style, self._codec, self._limits)
 
     def _check_calls(self, template: ToolTemplate, has_tools: bool) -> None:
@@ -140,7 +187,8 @@ class ChatFormat:
             )
 
     def _new_style(self, key: str) -> Style:
-        return Style(self._renderer.chat, self._quoter, self._token_forms, *json.loads(key))
+        chat, served = self._renderer.chat, self._limits.serves_requests
+        return Style(chat, self.quoter, self._token_forms, key, served)
 
 
 class Style:
@@ -148,6 +196,14 @@ class Style:
 
     All dialogues with that combination share one `Style`. It also escapes the text from an
     environment, so that the text cannot pass for the template's own markup.
+
+    Args:
+        chat: The model's template.
+        quoter: Keeps text from becoming control tokens.
+        token_forms: The formats of calls for which the model has the tokens.
+        key: The template's arguments and the tools, as a JSON list.
+        served: Whether the messages are an agent's. It writes tags on purpose, so only the results
+            of its tools are escaped.
     """
 
     def __init__(
@@ -155,10 +211,11 @@ class Style:
         chat: ChatTemplate,
         quoter: Quoter,
         token_forms: Sequence[TokenForm],
-        arguments: dict[str, Any],
-        tools: list[Any],
+        key: str,
+        served: bool,
     ) -> None:
-        self.quoter = quoter
+        arguments, tools = json.loads(key)
+        self.quoter, self._key, self._served = quoter, key, served
         self.tools = {f["name"]: f.get("parameters") for f in map(_function, tools)}
         self.template = ToolTemplate(chat, arguments, tools, token_forms)
         self._plain_tags = {
@@ -170,10 +227,14 @@ class Style:
             # arguments name.
             listed = arguments.get("tools") or []
             others = [t for t in listed if t.get("function", t).get("name") not in self.tools]
-            shown = [*self.protect(tools), *others]
+            shown = [*(tools if served else self.protect(tools)), *others]
             self.template = ToolTemplate(chat, arguments, shown, token_forms)
         self.opening = self.template.opening()
         self.closing_ids = quoter.encode(self.template.closing())
+
+    def distrusts(self, message: dict[str, Any]) -> bool:
+        """Return whether a message from the environment is escaped, and cut if it is long."""
+        return not self._served or message["role"] in TOOL_ROLES
 
     def escape(self, text: str, role: str) -> str:
         """Replace the first character of each template tag in `text` with its HTML entity.
@@ -196,24 +257,35 @@ class Style:
             return [self.protect(item, role) for item in value]
         return self.quoter.quote(self.escape(value, role)) if isinstance(value, str) else value
 
-    def prompt(self, messages: Messages, own: Messages, new_turn: bool = False) -> str:
-        """Render an episode's first `messages` as the text of its prompt.
+    def prompt(self, messages: Messages, own: Messages, new_turn: bool, cache: Protected) -> str:
+        """Render the `messages` that open a row as the text of its prompt.
 
         Text that the environment has added is escaped. The messages in `own`, which come from the
         data, keep their markup, as they would in a job without an environment. With `new_turn`, the
         reply does not continue a final assistant's message.
         """
-        messages = [m if m in own else self._added(m, own) for m in messages]
-        return self.template.prompt(messages, new_turn=new_turn)
+        messages = [
+            self._added(m, own, cache) if self.distrusts(m) and m not in own else m
+            for m in messages
+        ]
+        return self.template.prompt(messages, new_turn=new_turn, served=self._served)
 
-    def _added(self, message: dict[str, Any], own: Messages) -> dict[str, Any]:
+    def _added(self, message: dict[str, Any], own: Messages, cache: Protected) -> dict[str, Any]:
         """Escape a message that the environment has added or changed.
 
         If the message contains the text of one of the data's `own` messages, that part is left as
         it is.
         """
         role = message["role"]
-        protected = self.protect(message, message["role"])
+
+        def protect(value: Any) -> Any:
+            if not (isinstance(value, str) and role in TOOL_ROLES):
+                return self.protect(value, role)
+            if (self._key, value) not in cache:
+                cache[self._key, value] = self.protect(value, role)
+            return cache[self._key, value]
+
+        protected = {protect(name): protect(value) for name, value in message.items()}
         for text in (m["content"] for m in own if m["role"] == role):
             if text in message["content"] and self.protect(text, role) != text:
                 around = self.protect(message["content"].split(text, 1), role)
@@ -238,13 +310,13 @@ class Dialogue:
 
     def __init__(
         self,
-        ids: list[int],
+        ids: Sequence[int],
         start: str | None,
         style: Style,
         codec: Codec,
         limits: EnvironmentSection,
     ) -> None:
-        self._ids = array("i", ids)
+        self._ids = ids if isinstance(ids, array) else array("i", ids)
         self._start = start
         self._style = style
         self._codec = codec
@@ -327,21 +399,24 @@ class Dialogue:
 
         Return the observations as the model sees them, escaped and cut to
         `environment.max_observation_tokens`, and all tokens between this reply and the next one.
-        Raises ValueError if the chat template refuses the observations.
+        One that was cut has `"cut": True`. Raises ValueError if the chat template refuses them.
         """
         style = self._style
         limit = self._limits.max_observation_tokens
         seen = [_normalized(m) for m in observations]
-        for m in seen:
-            text = style.escape(clip(m["content"], limit), m["role"])
+        for m in filter(style.distrusts, seen):
+            whole, clipped = m["content"], clip(m["content"], limit)
+            text = style.escape(clipped, m["role"])
             m["content"] = style.quoter.shorten(text, limit)
+            if clipped != whole or m["content"] != text:
+                m["cut"] = True
         # Mistral's format, and those with special tokens for calls, repeat a call's name or id with
         # its result. So their templates need the reply's calls.
         calls = []
         if style.template.is_mistral or style.template.tokens:
             for call in self.parse(reply_ids, after=after).get("tool_calls", ()):
                 calls.append(call | new_call(style.protect(call["function"]["name"]), {}))
-        protected = [style.protect(m, m["role"]) for m in seen]
+        protected = [style.protect(m, m["role"]) if style.distrusts(m) else m for m in seen]
         text = style.template.after_reply(protected, calls)
         ids = style.quoter.encode(text)
         return seen, ids[self._already_sampled(reply_ids, ids) :]

@@ -8,8 +8,10 @@ such as Qwen's `<tool_call>`.
 
 from __future__ import annotations
 
+import functools
 import re
 import secrets
+from array import array
 from collections.abc import Iterator
 
 from tokenizers import Encoding, Tokenizer
@@ -21,6 +23,7 @@ _QUOTED = re.compile(f"Q{_KEY}([0-9a-f]+)Q")
 _PUNCTUATED = re.compile(r"[^\w\s].|.[^\w\s]")
 _OMISSION = "\n[...]\n"
 _MAX_CHARS_PER_TOKEN = 16
+_CACHED_PIECES = 256
 
 
 class Quoter:
@@ -37,11 +40,20 @@ class Quoter:
         self._ordinary.normalizer = tokenizer.normalizer
         self._ordinary.pre_tokenizer = tokenizer.pre_tokenizer
         self._ordinary.add_special_tokens([_KEY])
+        self._codec = codec
+        self._spelled = re.compile("|".join(map(re.escape, self._control.values())) or "(?!)")
+        self._separators = _separators(codec)
+        self.encode_piece = functools.lru_cache(_CACHED_PIECES)(self._encode_piece)
+        """Like `encode`, for one of `pieces`. Episodes share pieces such as a system prompt."""
 
     def has_control(self, text: str) -> bool:
         return any(self._controls(text, self._encoding(text)))
 
     def quote(self, text: str) -> str:
+        normalizer = self._tokenizer.normalizer
+        is_normal = normalizer is None or normalizer.normalize_str(text) == text
+        if is_normal and not self._spelled.search(text):
+            return text
         parts, at = [], 0
         for _, start, end in self._controls(text, self._encoding(text)):
             token = text[start:end].strip()  # a token may absorb the spaces around it
@@ -51,10 +63,10 @@ class Quoter:
         return "".join(parts) + text[at:]
 
     def encode(self, text: str) -> list[int]:
+        if _KEY not in text:
+            return self._codec.encode(text)
         encoding = self._encoding(text)
         ids = encoding.ids
-        if _KEY not in text:
-            return ids
         result, first, at = [], 0, 0
         for n, start, end in [*self._controls(text, encoding), (len(ids), len(text), 0)]:
             run, quotes = _QUOTED.subn(lambda m: bytes.fromhex(m[1]).decode(), text[at:start])
@@ -62,6 +74,17 @@ class Quoter:
             result += ids[n : n + 1]
             first, at = n + 1, end
         return result
+
+    def pieces(self, text: str) -> list[str]:
+        """Split a chat before the end of each turn. The pieces have the same tokens apart as they
+        have together."""
+        if not (separator := next((each for each in self._separators if each in text), "")):
+            return [text]
+        first, *others = text.split(separator)
+        return [first, *(separator + piece for piece in others)]
+
+    def _encode_piece(self, piece: str) -> array[int]:
+        return array("i", self.encode(piece))
 
     def shorten(self, text: str, limit: int) -> str:
         """`text` in at most `limit` ordinary tokens, without its middle if necessary."""
@@ -98,6 +121,20 @@ class Quoter:
                 yield from (j for j in pieces if j not in self._control)
             else:
                 yield i
+
+
+def _separators(codec: Codec) -> list[str]:
+    """The end tokens that the tokenizer finds whatever text is before them."""
+    added = codec.tokenizer.get_added_tokens_decoder()
+    found = []
+    for token in (added[i] for i in codec.end_ids if i in added):
+        text, others = token.content, [each.content for each in added.values() if each is not token]
+        starts = tuple(text[:n] for n in range(1, len(text)))
+        overlaps = any(text in other or other.endswith(starts) for other in others)
+        is_normalized = token.normalized and codec.tokenizer.normalizer is not None
+        if not (overlaps or is_normalized or token.lstrip or token.single_word):
+            found.append(text)
+    return found
 
 
 def clip(text: str, limit: int) -> str:

@@ -80,15 +80,16 @@ class ToolTemplate:
         if self.tokens and self.form != "gemma":  # the probe's result was a message of its own
             self._later_roles.add("tool")
 
-    def prompt(self, messages: Messages, *, new_turn: bool = False) -> str:
-        """The reply continues a last assistant's message unless `new_turn`. Raises ValueError."""
+    def prompt(self, messages: Messages, *, new_turn: bool = False, served: bool = False) -> str:
+        """The reply continues a last assistant's message unless `new_turn`. With `served`, a
+        template of Mistral writes any messages that it accepts. Raises ValueError."""
         new_turn = new_turn or bool(self.tokens and messages[-1]["role"] in TOOL_ROLES)
         arguments = self._arguments | (_NEW_TURN if new_turn else {})
         if not self.is_mistral:
             return self._prompt(messages, arguments)
         messages = _with_ids(messages)
         roles = [m["role"] for m in messages]
-        if roles[-1] == "user" or (roles[-1] == "assistant" and not new_turn):
+        if served or roles[-1] == "user" or (roles[-1] == "assistant" and not new_turn):
             with suppress(ValueError):
                 return self._prompt(messages, arguments)
         # Some of these templates would also drop the system message.

@@ -9,6 +9,7 @@ from typing import Any
 from torchtitan_rl_ft.task.environments.openai_format import (
     MODEL,
     Answer,
+    ContextFull,
     Json,
     Refusal,
     named_events,
@@ -72,7 +73,9 @@ def write(body: Json, answer: Answer) -> str:
 def error(refusal: Refusal) -> Json:
     """Clients recognize a full context by Anthropic's wording."""
     text = str(refusal)
-    if refusal.code == "context_length_exceeded":
+    if isinstance(refusal, ContextFull):
+        text = f"prompt is too long: {refusal.tokens} tokens > {refusal.limit} maximum"
+    elif refusal.code == "context_length_exceeded":
         text = f"prompt is too long: {text}"
     kind = _ERRORS.get(refusal.status, "invalid_request_error")
     return {"type": "error", "error": {"type": kind, "message": text}}

@@ -3,16 +3,18 @@
     rollout --- reply and Cue ---> step
     rollout <-- messages and Ask -- reset, step
 
-A row is one append-only sequence of tokens. Only an agent can give an episode more than one.
+The adapter sorts an agent's requests into conversations by their messages. The rollout role gives
+each conversation one row of tokens, and another whenever a request does not extend that row.
 """
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
 from torchtitan_rl_ft.task.environments.masking import Mask
-from torchtitan_rl_ft.task.environments.protocol import Tool
+from torchtitan_rl_ft.task.environments.protocol import Message, Tool
 
 END = "end"
 
@@ -26,17 +28,31 @@ class Unsupported(Exception):
 
 
 @dataclass(frozen=True)
+class Rules:
+    """The keys of `[environment]` that say how an agent's requests are read."""
+
+    keep_thinking: bool = False
+    lenient: bool = False
+    ignore_parameters: Sequence[str] = ()
+
+    @property
+    def appends(self) -> bool:
+        """Whether the model sees its replies as it sampled them, whatever the agent sends back."""
+        return self.keep_thinking or self.lenient
+
+
+@dataclass(frozen=True)
 class Ask:
     """What the next reply is for. The journal stores it."""
 
     row: int = 0
-    """Rows are numbered in the order in which they are opened. `reset` opens row 0."""
+    """The number of the conversation, in the order in which they are opened. `reset` opens 0."""
 
     opens: bool = False
-    """The step's messages are the prompt of a new row. Otherwise they follow its last reply."""
+    """The step's messages begin a conversation. Otherwise they follow its last reply."""
 
     tools: list[Tool] = field(default_factory=list)
-    """The tools of a new row."""
+    """The tools of a new conversation."""
 
     stop: list[str] = field(default_factory=list)
     tool_choice: str | dict[str, Any] = "auto"
@@ -44,6 +60,24 @@ class Ask:
 
     key: str = field(default="", compare=False)
     """Lets the adapter recognize this request in a replay; see `Cue.expected`."""
+
+    arguments: dict[str, Any] = field(default_factory=dict)
+    """The chat template's arguments in a new conversation, besides those of the job."""
+
+    max_tokens: int = 0
+    """The agent's limit on the reply, if any."""
+
+    kept: int = 0
+    echo: list[Message] = field(default_factory=list)
+    """The request consists of the first `kept` messages of the conversation's last one, of these,
+    and of the step's messages. They end with the last reply, as the agent has sent it back. If
+    there are none, the step's messages follow the tokens of that reply."""
+
+    corrects: bool = False
+    """The step's messages are no request, but the job's answer to a reply without a valid call."""
+
+    unseen_errors: int = 0
+    """The number of invalid calls in the conversation's last reply that the request leaves out."""
 
 
 @dataclass(frozen=True)
@@ -59,6 +93,9 @@ class Cue:
     place: str = ""
     """Tells this reply from the others of its group, whatever the order of parallel requests."""
 
+    exceeded: int = 0
+    """If set, there is no reply, because `prompt_tokens` leave no room within this limit."""
+
 
 class Asking:
     """The base of an environment that chooses its rows."""
@@ -71,6 +108,9 @@ class Asking:
 
     mask = Mask()
     """The host sets this from environment.replay_ignore."""
+
+    rules = Rules()
+    """The host sets this from the keys."""
 
     timeout_s = 300.0
     """The host sets this from environment.timeout_s."""

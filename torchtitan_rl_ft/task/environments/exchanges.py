@@ -12,7 +12,13 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from torchtitan_rl_ft.task.environments.masking import Mask
-from torchtitan_rl_ft.task.environments.openai_format import Answer, Refusal, Request, context_full
+from torchtitan_rl_ft.task.environments.openai_format import (
+    Answer,
+    ContextFull,
+    Refusal,
+    Request,
+    episode_over,
+)
 
 IDLE_S = 2.0
 """The longest wait for a busy agent to send the rest of its parallel requests."""
@@ -54,7 +60,7 @@ class Exchange:
     pause_s: float
     """The time from the last of those to its arrival."""
 
-    answer: Answer | None = None
+    answer: Answer | ContextFull | None = None
     answered_s: float = 0.0
     delivered: bool = False
 
@@ -62,10 +68,18 @@ class Exchange:
     def cancelled(self) -> bool:
         return self.attempt.hung_up and not self.attempt.timed_out
 
-    def rank(self, mask: Mask) -> tuple[bool, int, str, list[list[str]], int]:
+    def rank(self, mask: Mask) -> tuple[bool, int, str, list[list[str]], str, int]:
         """Requests that follow the same answer go by content, because they arrive in a race."""
-        digest = self.request.digest(mask)
-        return self.cancelled, self.round, digest, self.request.meaning, self.attempt.number
+        request = self.request
+        content = request.digest(mask), request.meaning, repr(request.parameters)
+        return self.cancelled, self.round, *content, self.attempt.number
+
+
+def first(exchanges: list[Exchange], mask: Mask) -> Exchange | None:
+    """The one to answer next, if there is any."""
+    if len(exchanges) == 1:
+        return exchanges[0]
+    return min(exchanges, key=lambda each: each.rank(mask), default=None)
 
 
 class Exchanges:
@@ -76,7 +90,7 @@ class Exchanges:
         self._changed = threading.Condition()
         self._refusal: Refusal | None = None
         self._over = self._client_ended = False
-        self._answers, self._answered_s, self._most_tokens = 0, time.monotonic(), 0
+        self._answers, self._answered_s = 0, time.monotonic()
         self._late_s: list[float] = []
 
     @property
@@ -99,7 +113,7 @@ class Exchanges:
             _wait_until_idle()
             with self._changed:
                 if waiting := self._wait(self._waiting, 0):
-                    return min(waiting, key=lambda each: each.rank(mask))
+                    return first(waiting, mask)
 
     def find(self, digest: str, mask: Mask, timeout_s: float) -> Exchange | None:
         """Waits for a certain request, even a cancelled one. Raises Refusal."""
@@ -112,15 +126,14 @@ class Exchanges:
             self._wait(found, timeout_s)
         _wait_until_idle()  # so that the other requests get the round that they had
         with self._changed:
-            return min(found(), key=lambda each: each.rank(mask), default=None)
+            return first(found(), mask)
 
-    def answer(self, exchange: Exchange, answer: Answer) -> None:
+    def answer(self, exchange: Exchange, answer: Answer | ContextFull) -> None:
         with self._changed:
             self._check_connection(exchange.attempt)
             exchange.answer = answer
             exchange.answered_s = self._answered_s = time.monotonic()
             self._answers += 1
-            self._most_tokens = max(self._most_tokens, answer.total_tokens)
             self._changed.notify_all()
 
     def end(self, *, at_limit: bool = False) -> None:
@@ -151,7 +164,10 @@ class Exchanges:
             self._changed.notify_all()
 
     def refuse(self, refusal: Refusal) -> None:
-        """Fail the episode, whatever the client makes of its error."""
+        """Fail the episode, whatever the client makes of its error. A request that was too long
+        has only failed itself."""
+        if isinstance(refusal, ContextFull):
+            return
         with self._changed:
             if self._over:
                 self._late_s.append(time.monotonic())
@@ -173,6 +189,8 @@ class Exchanges:
             while not attempt.hung_up:
                 if exchange.answer:
                     exchange.delivered = True
+                    if isinstance(exchange.answer, ContextFull):
+                        raise exchange.answer
                     return exchange.answer
                 self._check_open()
                 self._changed.wait()
@@ -206,7 +224,7 @@ class Exchanges:
         if self._refusal:
             raise self._refusal
         if self._over:
-            raise context_full(self._most_tokens)
+            raise episode_over()
 
     def _watch(self, attempt: Attempt) -> None:
         with contextlib.suppress(OSError):

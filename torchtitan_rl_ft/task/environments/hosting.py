@@ -19,7 +19,7 @@ from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.task.environments import adapters, handover, names, results, seeding
 from torchtitan_rl_ft.task.environments.adapters.agent import AgentEnvironment, StillRuns
 from torchtitan_rl_ft.task.environments.adapters.trl import ToolEnvironment, has_snapshots
-from torchtitan_rl_ft.task.environments.asking import Asking, Cue, ModelError
+from torchtitan_rl_ft.task.environments.asking import Asking, Cue, ModelError, Rules
 from torchtitan_rl_ft.task.environments.masking import Mask
 from torchtitan_rl_ft.task.environments.protocol import Message
 from torchtitan_rl_ft.task.plugins import loading
@@ -50,6 +50,8 @@ class Setup:
     timeout_s: float = Asking.timeout_s
     gate: str = Asking.gate
     cleanup_s: float = 0.0
+    rules: dict[str, Any] = field(default_factory=dict)
+    """The fields of `Rules`."""
 
 
 class EnvironmentHost:
@@ -105,6 +107,7 @@ class EnvironmentHost:
         if isinstance(environment, Asking):
             environment.cue, environment.mask = Cue(expected=expected), self._mask
             environment.timeout_s, environment.gate = self._setup.timeout_s, self._setup.gate
+            environment.rules = Rules(**self._setup.rules)
         answer = results.of_reset(awaited(self._environment.reset(row, seed)))
         return answer | {"ask": self._ask(), "hash_seed": seeding.hash_seed()}
 
@@ -184,8 +187,9 @@ class EnvironmentHost:
         answer = results.of_step(awaited(environment.step(message)))
         ask = None if answer["done"] else self._ask()
         answer |= {"ask": ask, "digest": self._mask.digest(answer["messages"])}
+        cuts_all = not ask or (environment.rules.lenient and not ask["opens"])
         for each in answer["messages"]:
-            if each["role"] == "tool" or not (ask and ask["opens"]):
+            if cuts_all or each["role"] == "tool":
                 each["content"] = results.shorten(each["content"], self._setup.max_chars)
         if self._setup.snapshots:
             state = awaited(environment.state_dict())

@@ -5,13 +5,14 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import json
+import reprlib
 from collections.abc import Iterable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
-from torchtitan_rl_ft.task.environments.asking import Unsupported
+from torchtitan_rl_ft.task.environments.asking import Rules, Unsupported
 from torchtitan_rl_ft.task.environments.masking import Mask
-from torchtitan_rl_ft.task.environments.protocol import Message, Tool, warn
+from torchtitan_rl_ft.task.environments.protocol import Message, Tool
 
 Json = dict[str, Any]
 
@@ -22,7 +23,7 @@ CREATED = 1_700_000_000
 _READ = {"messages", "tools", "tool_choice", "parallel_tool_calls", "stop", "response_format"}
 _READ |= {"stream", "stream_options"}
 _LABELS = {"model", "user", "metadata", "store", "prompt_cache_key", "safety_identifier"}
-_LABELS |= {"prompt_cache_retention", "service_tier"}
+_LABELS |= {"prompt_cache_retention", "service_tier", "prediction"}
 _NEUTRAL = {
     "n": 1,
     "logprobs": False,
@@ -30,6 +31,8 @@ _NEUTRAL = {
     "modalities": ["text"],
     "frequency_penalty": 0,
     "presence_penalty": 0,
+    "repetition_penalty": 1,
+    "min_p": 0,
     "background": False,
     "truncation": "disabled",
 }
@@ -38,10 +41,14 @@ _REFUSED = {"n", "logprobs", "top_logprobs", "modalities", "audio", "functions",
 _REFUSED |= {"web_search_options", "background", "conversation", "prompt"}
 # Frameworks send these unasked. The job's keys decide, as the loss depends on how it samples.
 _SAMPLING = {"temperature", "top_p", "top_k", "seed"}
-_SAMPLING |= {"max_tokens", "max_completion_tokens", "max_output_tokens"}
+_KNOWN = _READ | _LABELS | _SAMPLING
+_MAX_TOKENS = ("max_completion_tokens", "max_output_tokens", "max_tokens")
+_ARGUMENTS = "chat_template_kwargs"
+_OWN_ARGUMENTS = {"messages", "tools", "add_generation_prompt", "continue_final_message"}
 _TEXT_PARTS = {"text": "text", "input_text": "text", "output_text": "text", "refusal": "refusal"}
 _MEDIA_PARTS = ("image", "image_url", "input_image", "audio", "input_audio", "file", "input_file")
 _MEDIA_PARTS += ("audio_url", "video", "video_url")
+_SORTED = json.JSONEncoder(sort_keys=True, ensure_ascii=False)
 
 
 class Refusal(Unsupported):
@@ -56,13 +63,25 @@ class Refusal(Unsupported):
         return {"error": error | {"code": self.code}}
 
 
-def context_full(tokens: int) -> Refusal:
-    """Some frameworks recognize this error by its code, and others by OpenAI's wording."""
+class ContextFull(Refusal):
+    """A request is too long. Unlike other refusals, this does not fail the episode. Some frameworks
+    recognize the error by its code, and others by OpenAI's wording."""
+
+    def __init__(self, tokens: int, limit: int) -> None:
+        super().__init__(
+            "context_length_exceeded",
+            f"This model's maximum context length is {limit} tokens. However, your messages "
+            f"resulted in {tokens} tokens. Please reduce the length of the messages.",
+        )
+        self.tokens, self.limit = tokens, limit
+
+
+def episode_over() -> Refusal:
+    """Frameworks take this for a full context, and so do not retry it."""
     return Refusal(
         "context_length_exceeded",
-        f"This model's maximum context length is {tokens} tokens. However, your messages resulted "
-        "in more tokens. Please reduce the length of the messages. (The training episode has "
-        "reached a limit, so no further request is answered.)",
+        "This model's maximum context length is used up: the training episode has reached a limit, "
+        "so no further request is answered.",
     )
 
 
@@ -71,6 +90,8 @@ class Request:
     """What the model is asked, through either API."""
 
     messages: list[Message]
+    """With the results of tools in the order of their calls, and without ids."""
+
     tools: list[Tool]
     """Those that the model sees, and can call."""
 
@@ -80,15 +101,20 @@ class Request:
     format: str
     """The instruction that stands for `response_format`, or nothing."""
 
+    parameters: Json
+    """The other parameters that ask for something."""
+
     meaning: list[list[str]] = field(compare=False, repr=False)
+    sent: list[Message] = field(compare=False, repr=False)
+    """The messages as a server would pass them to the chat template."""
 
     @classmethod
     def parse(cls, body: Json) -> Request:
         """Raises Refusal, or whatever reading a malformed body raises."""
-        _check_parameters(body)
+        parameters = _parameters(body)
         # An agent that trims its history may have nothing left after a long reply.
-        sent = body["messages"] or [{"role": "user"}]
-        messages = _order_results([_message(each) for each in sent])
+        sent = [_message(each) for each in body["messages"] or [{"role": "user"}]]
+        messages = [_without_ids(each) for each in _order_results(sent)]
         tools, choice = _offered(body.get("tools") or [], body.get("tool_choice") or "auto")
         stop = body.get("stop") or []
         stop = [stop] if isinstance(stop, str) else stop
@@ -101,14 +127,43 @@ class Request:
             parallel_calls=body.get("parallel_tool_calls") is not False,
             stop=[each for each in stop if each],
             format=_instruction(body.get("response_format") or {"type": "text"}),
+            parameters=parameters,
             meaning=[_meaning(each) for each in messages],
+            sent=sent,
         )
 
+    def under(self, rules: Rules) -> Request:
+        """Return the request without the parameters that `rules` ignore. Raises Refusal if another
+        one cannot be honored."""
+        ignored = self.parameters if rules.lenient else rules.ignore_parameters
+        parameters = {name: v for name, v in self.parameters.items() if name not in ignored}
+        for name, value in parameters.items():
+            if not _is_honored(name, value):
+                raise Refusal(
+                    "unsupported_parameter",
+                    f"the job cannot honor {name} = {reprlib.repr(value)}: remove it from the "
+                    "request, or list it in environment.ignore_parameters",
+                )
+        sent = self.messages if rules.appends else self.sent
+        return replace(self, parameters=parameters, sent=sent)
+
+    @property
+    def max_tokens(self) -> int:
+        """The limit on the reply, or 0 if there is none."""
+        values = ((name, self.parameters.get(name, 0)) for name in _MAX_TOKENS)
+        return next((int(value) for name, value in values if _is_honored(name, value)), 0)
+
+    @property
+    def arguments(self) -> Json:
+        """For the chat template."""
+        value = self.parameters.get(_ARGUMENTS, {})
+        return value if _is_honored(_ARGUMENTS, value) else {}
+
     def prompt(self) -> list[Message]:
-        """The messages that open a row."""
+        """The messages that the chat template gets."""
         if not self.format:
-            return list(self.messages)
-        first, *rest = self.messages
+            return list(self.sent)
+        first, *rest = self.sent
         if first["role"] != "system":
             return [{"role": "system", "content": self.format}, first, *rest]
         return [first | {"content": f"{first['content']}\n\n{self.format}"}, *rest]
@@ -116,13 +171,28 @@ class Request:
     def after(self, previous: Request, reply: Message, mask: Mask) -> list[Message] | None:
         """The messages that follow `previous` and its reply. None if this is no continuation."""
         at = len(previous.messages)
-        news = self.messages[at + 1 :]
+        news = self.sent[at + 1 :]
         continues = (
             self.meaning[at : at + 1] == [_meaning(reply)]
             and all(each["role"] != "assistant" for each in news)
             and mask(self._shown(at)) == mask(previous._shown(at))
+            and self.arguments == previous.arguments
         )
         return news if continues else None
+
+    def has_tools_of(self, previous: Request, mask: Mask) -> bool:
+        """Whether a template would write the same tools, for which all orders count."""
+        return repr(mask(self.tools)) == repr(mask(previous.tools))
+
+    def kept(self, previous: Request, mask: Mask) -> int:
+        """The number of leading messages of `prompt` that `previous` had in exactly this form."""
+        count = 0
+        for old, new in zip(mask(previous.prompt()), mask(self.prompt()), strict=False):
+            # The order of a call's arguments counts too.
+            if old != new or repr(old.get("tool_calls")) != repr(new.get("tool_calls")):
+                break
+            count += 1
+        return count
 
     def digest(self, mask: Mask) -> str:
         """The same for requests that differ only in what `mask` removes."""
@@ -166,14 +236,24 @@ def _dumps(value: Any) -> str:
     return json.dumps(value, ensure_ascii=False)
 
 
-def _check_parameters(body: Json) -> None:
+def _parameters(body: Json) -> Json:
+    """Return `Request.parameters`. Raises Refusal for one that the answer would lack."""
+    found = {}
     for name, value in body.items():
-        if name in _READ | _LABELS | _SAMPLING or value in (None, [], {}, _NEUTRAL.get(name)):
+        is_unset = isinstance(value, dict) and all(each is None for each in value.values())
+        if name in _KNOWN or is_unset or value in (None, [], _NEUTRAL.get(name)):
             continue
         if name in _REFUSED:
             reason = "the endpoint answers the messages of a request with one reply of text and"
             raise Refusal("unsupported_parameter", f"{reason} tool calls; remove {name}")
-        warn(f"the agent's request parameter {name} has no effect: remove it")
+        found[name] = value
+    return found
+
+
+def _is_honored(name: str, value: Any) -> bool:
+    if name == _ARGUMENTS:
+        return isinstance(value, dict) and not value.keys() & _OWN_ARGUMENTS
+    return name in _MAX_TOKENS and type(value) in (int, float) and value >= 1 and not value % 1
 
 
 def _offered(tools: list[Tool], choice: Any) -> tuple[list[Tool], Any]:
@@ -226,7 +306,8 @@ def _message(sent: Json) -> Message:
         name, arguments = call["function"].get("name"), call["function"].get("arguments")
         function = {"name": str(name or ""), "arguments": _arguments(arguments or {})}
         calls = message.setdefault("tool_calls", [])
-        calls.append({"id": str(call.get("id")), "type": "function", "function": function})
+        own = {"id": str(call["id"])} if call.get("id") else {}
+        calls.append(own | {"type": "function", "function": function})
     return message
 
 
@@ -257,26 +338,35 @@ def _text(content: Any) -> str:
 
 
 def _order_results(messages: list[Message]) -> list[Message]:
-    """Names tool results and sorts them like their calls, which is how the model matches them.
-    Drops the ids: a client may invent others in each request or replay."""
+    """Names the tool results, and returns a list in which they are sorted like their calls."""
+    messages = list(messages)
     for start, message in enumerate(messages, 1):
-        calls = message.get("tool_calls", [])
-        places = {call.pop("id"): place for place, call in enumerate(calls)}
+        if not (calls := message.get("tool_calls")):
+            continue
+        places = {call.get("id"): place for place, call in enumerate(calls)}
         results = messages[start : start + len(calls)]
         if len(places) == len(calls) and all(m.get("tool_call_id", "") in places for m in results):
             results.sort(key=lambda result: places[result["tool_call_id"]])
             messages[start : start + len(calls)] = results
             for result in results:
                 result["name"] = calls[places[result["tool_call_id"]]]["function"]["name"]
-        message.pop("tool_call_id", None)
     return messages
+
+
+def _without_ids(message: Message) -> Message:
+    """A client may invent other ids in each request or replay."""
+    message = message.copy()
+    message.pop("tool_call_id", None)
+    if calls := message.get("tool_calls"):
+        message["tool_calls"] = [{"type": "function", "function": c["function"]} for c in calls]
+    return message
 
 
 def _meaning(message: Message) -> list[str]:
     """What a client must keep when it sends a message again."""
     calls = [call["function"] for call in message.get("tool_calls", ())]
     text = (message["content"] or "").strip()
-    return [message["role"], text, json.dumps(calls, sort_keys=True, ensure_ascii=False)]
+    return [message["role"], text, _SORTED.encode(calls) if calls else "[]"]
 
 
 def named_events(events: Iterable[Json]) -> str:

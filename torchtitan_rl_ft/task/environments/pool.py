@@ -30,7 +30,7 @@ from torchtitan_rl_ft.config.derived.plugin_spec import PluginSpec
 from torchtitan_rl_ft.config.derived.set_rewards import job_reward_specs, spec_keys, with_own_keys
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.task.environments import handover
-from torchtitan_rl_ft.task.environments.asking import Ask, Cue
+from torchtitan_rl_ft.task.environments.asking import Ask, Cue, Rules
 from torchtitan_rl_ft.task.environments.gate import Gate
 from torchtitan_rl_ft.task.environments.hosting import Answer, Setup
 from torchtitan_rl_ft.task.environments.masking import Mask
@@ -256,7 +256,10 @@ class Instance:
         self.extras = answer.get("extras", {})
         self.model_error = answer.get("model_error", "")
         if self.model_error and self._pool._once.first("limit"):
-            self._pool._warn(f"{self.model_error}. An agent that fails at a limit earns no reward")
+            self._pool._warn(
+                f"{self.model_error}. An agent that fails at a limit gives no reward: catch the "
+                "error and return one, or set environment.error_reward"
+            )
         return answer["reward"]
 
     async def score(self, spec: str, prompt: Prompt, response: Response) -> Score | Failure:
@@ -619,6 +622,7 @@ def _setup(resolved: Resolved) -> Setup:
         replay_ignore=config.ignored_patterns,
         timeout_s=config.timeout_s,
         cleanup_s=user_cleanup_s(resolved.sections.rollout.cleanup_timeout),
+        rules=vars(Rules(config.keep_thinking, config.lenient, config.ignore_parameters)),
         rewards=[],
         reward_context={
             "seed": resolved.sections.rl.seed,

@@ -46,6 +46,7 @@ def problems(job: CheckedJob) -> Iterator[str]:
         for rule in (_conflicts, _names, _patterns, _interpreter):
             yield from _of_each_environment(job, rule)
         yield from _address(job)
+        yield from _request_keys(job)
 
 
 def _of_each_set(job: CheckedJob, rule: Rule) -> Iterator[str]:
@@ -131,6 +132,14 @@ def _conflicts(job: CheckedJob) -> Iterator[str]:
         yield job.broken(rule, TOOLS, section.key)
     if section.options and not section.sets_task:
         yield job.broken("only a factory or an agent takes options", "environment.options", TOOLS)
+
+
+def _request_keys(job: CheckedJob) -> Iterator[str]:
+    resolved = job.resolved
+    if not any(each.has_endpoint for each in resolved.sections.environments.values()):
+        for key in ("keep_thinking", "ignore_parameters", "lenient"):
+            if resolved.get(path := f"environment.{key}") and resolved.given(path):
+                yield job.broken("this applies only to the requests of an agent; remove it", path)
 
 
 def _names(job: CheckedJob) -> Iterator[str]:

@@ -4,7 +4,8 @@ reset        start the agent in a thread      -> its first request
 step         answer that request with a reply -> its next request, or its end
 get_reward   tell it about a limit, if any    -> its result
 
-A request that continues the last exchange of a row extends that row. Any other opens a new one.
+A request that follows the last exchange of a conversation continues it. Any other opens a new one.
+A step may also refuse its request as too long, after which the agent can send another.
 """
 
 from __future__ import annotations
@@ -23,9 +24,15 @@ from torchtitan_rl_ft.config.errors import ConfigError, listed, near_miss
 from torchtitan_rl_ft.task.environments.agent_thread import AgentThread
 from torchtitan_rl_ft.task.environments.asking import Ask, Asking, ModelError, Unsupported
 from torchtitan_rl_ft.task.environments.endpoint import Endpoint
-from torchtitan_rl_ft.task.environments.exchanges import Exchange
+from torchtitan_rl_ft.task.environments.exchanges import Exchange, first
 from torchtitan_rl_ft.task.environments.masking import Mask
-from torchtitan_rl_ft.task.environments.openai_format import MODEL, Answer
+from torchtitan_rl_ft.task.environments.openai_format import (
+    MODEL,
+    Answer,
+    ContextFull,
+    Refusal,
+    Request,
+)
 from torchtitan_rl_ft.task.environments.protocol import Environment, Message, Tool
 from torchtitan_rl_ft.task.environments.results import BadResult
 from torchtitan_rl_ft.task.plugins.awaiting import as_call, end_tasks
@@ -96,8 +103,11 @@ def _wanted(where: str, function: Callable[..., Any], options: dict[str, Any]) -
 
 
 @dataclass
-class _Row:
+class _Conversation:
     last: Exchange
+    request: Request
+    """That of `last`, under the job's rules."""
+
     errors: dict[int, Message] = field(default_factory=dict)
     """The results of the last reply's calls that the agent has not seen, by their place."""
 
@@ -106,35 +116,40 @@ class AgentEnvironment(Asking):
     def __init__(self, play: Play) -> None:
         self._play, self.thread = play, AgentThread()
         self._run: _Run | None = None
-        self._rows: list[_Row] = []
+        self._conversations: list[_Conversation] = []
+        self._before: list[_Conversation] = []
+        """The conversations without the request that is being answered."""
         self._follows_journal = True
 
     def reset(self, row: dict[str, Any], seed: int) -> tuple[list[Message], list[Tool]]:
         run = self._run = _Run(Endpoint(self.gate), seed)
         self.thread.submit(functools.partial(run.main, self._play, row))
-        self._rows, self._follows_journal = [], True
+        self._conversations, self._follows_journal = [], True
         # An episode needs a reply, even if the agent has returned without waiting for it.
-        first = self._next(run) or min(
-            run.exchanges.unanswered(), key=lambda each: each.rank(self.mask), default=None
-        )
-        if first is None:
+        opening = self._next(run) or first(run.exchanges.unanswered(), self.mask)
+        if opening is None:
             raise RuntimeError(
                 "the agent returned without a request: pass base_url and api_key to its client, "
                 "and turn off any cache of replies"
             )
-        prompt = self._place(first)
+        prompt = self._place(run, opening)
         self.ask = replace(self.ask, opens=False, tools=[])  # the result has the tools
-        return prompt, first.request.tools
+        return prompt, opening.request.tools
 
     def step(self, message: Message) -> tuple[list[Message], None, bool]:
         """The agent does not see the calls that must not run, nor a reply that has only those."""
-        run, row, cue = self._run, self._rows[self.ask.row], self.cue
+        run, conversation, cue = self._run, self._conversations[self.ask.row], self.cue
         assert run is not None
-        valid, row.errors = _split_calls(message, row.last.request.parallel_calls)
-        if row.errors and not valid:
-            self.ask = replace(self.ask, opens=False, tools=[])
-            return list(row.errors.values()), None, False
-        place = cue.place or f"{self.ask.row} {len(row.last.request.messages)}"
+        if cue.exceeded:
+            self._conversations = self._before
+            return self._answer(run, conversation, ContextFull(cue.prompt_tokens, cue.exceeded))
+        valid, conversation.errors = _split_calls(message, conversation.request.parallel_calls)
+        if conversation.errors and not valid:
+            ask = self.ask
+            self.ask = Ask(ask.row, stop=ask.stop, tool_choice=ask.tool_choice, key=ask.key)
+            self.ask = replace(self.ask, max_tokens=ask.max_tokens, corrects=True)
+            return list(conversation.errors.values()), None, False
+        place = cue.place or f"{self.ask.row} {len(conversation.request.messages)}"
         answer = Answer(
             message | {"tool_calls": valid},
             "tool_calls" if valid else cue.finish_reason,
@@ -142,9 +157,7 @@ class AgentEnvironment(Asking):
             cue.prompt_tokens,
             cue.completion_tokens,
         )
-        run.exchanges.answer(row.last, answer)
-        exchange = self._next(run)
-        return (self._place(exchange), None, False) if exchange else ([], None, True)
+        return self._answer(run, conversation, answer)
 
     def get_reward(self) -> Any:
         """Raises ModelError if the agent makes no reward of a limit."""
@@ -167,8 +180,18 @@ class AgentEnvironment(Asking):
         if run := self._run:
             run.exchanges.end()
 
-    def _next(self, run: _Run) -> Exchange | None:
-        """The request to answer. None if the agent has returned. Raises if it has failed."""
+    def _answer(
+        self, run: _Run, conversation: _Conversation, answer: Answer | ContextFull
+    ) -> tuple[list[Message], None, bool]:
+        """Answer the conversation's request, and return the result of `step`."""
+        run.exchanges.answer(conversation.last, answer)
+        at_limit = isinstance(answer, ContextFull) or answer.finish_reason == "length"
+        exchange = self._next(run, at_limit=at_limit)
+        return (self._place(run, exchange), None, False) if exchange else ([], None, True)
+
+    def _next(self, run: _Run, *, at_limit: bool = False) -> Exchange | None:
+        """The request to answer. None if the agent has ended. Raises if it has failed, unless it
+        has just met a limit: `get_reward` judges that."""
         if self.cue.expected and self._follows_journal:
             digest, _, took_s = self.cue.expected.partition(" ")  # END matches no request
             timeout_s = min(REPLAY_S + 2 * float(took_s or 0), self.timeout_s / 2)
@@ -177,31 +200,52 @@ class AgentEnvironment(Asking):
             self._follows_journal = False
         if exchange := run.exchanges.next(self.mask):
             return exchange
-        return run.check()
+        return None if at_limit else run.check()
 
-    def _place(self, exchange: Exchange) -> list[Message]:
-        """Make `exchange` the last one of its row. Returns the messages that are new there."""
-        request, took_s = exchange.request, exchange.pause_s
-        if continued := self._continued(exchange):
+    def _place(self, run: _Run, exchange: Exchange) -> list[Message]:
+        """Make `exchange` the last one of its conversation. Returns the messages that are new
+        there. Raises Refusal."""
+        try:
+            request = exchange.request.under(self.rules)
+        except Refusal as refusal:
+            run.exchanges.refuse(refusal)
+            raise
+        self._before, took_s = list(self._conversations), exchange.pause_s
+        if continued := self._continued(request):
             number, news = continued
-            row, self._rows[number] = self._rows[number], _Row(exchange)
-            for place, result in row.errors.items():
-                news.insert(place, result)
-            ask, took_s = Ask(number), exchange.attempt.sent_s - row.last.answered_s
+            old = self._conversations[number]
+            self._conversations[number] = _Conversation(exchange, request)
+            ask, took_s = Ask(number), exchange.attempt.sent_s - old.last.answered_s
+            if self.rules.appends:
+                for place, result in old.errors.items():
+                    news.insert(place, result)
+            else:
+                messages, kept = request.prompt(), request.kept(old.request, self.mask)
+                echo = messages[kept : len(messages) - len(news)]
+                ask = Ask(number, kept=kept, echo=echo, unseen_errors=len(old.errors))
         else:
-            ask, news = Ask(len(self._rows), opens=True, tools=request.tools), request.prompt()
-            self._rows.append(_Row(exchange))
-        key = f"{request.digest(self.mask)} {max(took_s, 0):.0f}"
-        self.ask = replace(ask, stop=request.stop, tool_choice=request.tool_choice, key=key)
+            ask = Ask(len(self._before), True, request.tools, arguments=request.arguments)
+            news = request.prompt()
+            self._conversations.append(_Conversation(exchange, request))
+        self.ask = replace(
+            ask,
+            stop=request.stop,
+            tool_choice=request.tool_choice,
+            max_tokens=request.max_tokens,
+            key=f"{request.digest(self.mask)} {max(took_s, 0):.0f}",
+        )
         return news
 
-    def _continued(self, exchange: Exchange) -> tuple[int, list[Message]] | None:
-        """With the mask, a clock in the prompt gives the same rows whenever it ticks."""
+    def _continued(self, request: Request) -> tuple[int, list[Message]] | None:
+        """The conversation that `request` continues, and its new messages. With the mask, a clock
+        in the prompt gives the same rows whenever it ticks."""
         for mask in (Mask(), self.mask):
-            for number, row in enumerate(self._rows):
-                assert row.last.answer is not None
-                news = exchange.request.after(row.last.request, row.last.answer.message, mask)
-                if news is not None:
+            for number, old in enumerate(self._conversations):
+                assert isinstance(old.last.answer, Answer)
+                news = request.after(old.request, old.last.answer.message, mask)
+                if news is not None and (
+                    self.rules.appends or request.has_tools_of(old.request, mask)
+                ):
                     return number, news
         return None
 
