@@ -125,6 +125,16 @@ def test_a_kill_at_any_write_loses_nothing(killed, monkeypatch):
 
 
 @of(SEVENTH)
+@pytest.mark.parametrize("agent", ["", "some.module:play"])
+def test_only_a_run_with_an_agent_keeps_holding_out_by_row(killed, agent):
+    edit(killed.run, {"environment.agent": (agent, "command line")})
+    for _ in range(2):  # the first resume replaces the stored configuration
+        job = next_job("--data.path=rows", f"--environment.agent={agent}")
+        assert job.get("data.hold_out_by_row") == bool(agent)
+        job.write()
+
+
+@of(SEVENTH)
 def test_a_run_of_format_2_gets_one_write_and_no_guesses(killed):
     before, job = content(killed.run), Resolved.read(killed.run)
     assert stored(killed.run)["format"] == 2
