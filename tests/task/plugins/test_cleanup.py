@@ -210,6 +210,12 @@ async def test_an_agent_that_goes_on_after_its_episode_is_interrupted(tmp_path):
         assert (notes(tmp_path), pool.warnings) == (["busy", "freed"], [])
 
 
+async def test_the_agent_of_a_repeated_reset_is_ended_and_not_killed(tmp_path):
+    async with opened(tmp_path, CODE, agent="@asks_first") as pool:
+        assert await pool._resets({"row": ROW, "seed": 0})
+        assert pool.warnings == []
+
+
 async def test_a_late_step_has_cleaned_up_when_it_fails(tmp_path):
     async with opened(tmp_path, CODE, factory="@Shell") as pool:
         instance = await started(pool)

@@ -501,7 +501,7 @@ class EnvironmentPool:
                 answer = await call(worker, "reset", self._config.timeout_s, **arguments)
                 return "busy" not in accepted(answer)
             finally:
-                await self._retire([worker])
+                await self._retire([worker], interrupt=True)  # an agent now waits for its reply
         except (WorkerDied, WorkerTimeout, OSError):
             return False
 
