@@ -23,7 +23,7 @@ import numpy as np
 from torchtitan_rl_ft.base.exit_codes import is_transient, like, transient_if
 from torchtitan_rl_ft.base.run_folder import is_supervised
 from torchtitan_rl_ft.config.derived.converted_model import converted_preview
-from torchtitan_rl_ft.config.derived.set_rewards import job_reward_specs
+from torchtitan_rl_ft.config.derived.set_rewards import job_reward_specs, set_rewards
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.job.preflight.inputs import opened
@@ -244,9 +244,14 @@ class _Trial:
         """None if the batch of `step` has nothing to compare."""
         if not (groups := _chosen([*_stored_groups(job, step, codec)])):
             return None
-        if not (specs := rescored_specs(job.sections, groups[0].hosted)):
+        # Each set may have its own environment, so only its own groups tell what that hosts.
+        rewards, hosted = set_rewards(job.sections), {s for each in groups for s in each.hosted}
+        unknown = job.sections.environments.keys() - {each.prompt.data_set for each in groups}
+        called = {s for name in rewards.keys() - unknown for s in rewards[name].specs}
+        hosted |= {s for name in unknown - {""} for s in rewards[name].specs} - called
+        if not (specs := rescored_specs(job.sections, hosted)):
             return None
-        skipped = [*{*job_reward_specs(job.sections), *groups[0].hosted} - {*specs}]
+        skipped = [*{*job_reward_specs(job.sections), *hosted} - {*specs}]
         return cls(job, context, groups, step, skipped)
 
     def read_data(self, inputs: Inputs, scratch: Path) -> bool:
