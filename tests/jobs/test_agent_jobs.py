@@ -58,6 +58,23 @@ def play(base_url, api_key, model, seed):
             messages.append({"role": "tool", "tool_call_id": call.id, "content": "7"})
 """
 
+SIMULATED_USER = """
+import openai.resources
+from mine import kill_one_worker
+
+def play(base_url, api_key, model, seed):
+    create = openai.OpenAI(base_url=base_url, api_key=api_key, timeout=None).chat.completions.create
+    messages, spoken = [{"role": "user", "content": str(seed % 100)}], 0
+    for turn in range(2):
+        said = create(model="user", messages=messages[:1], max_tokens=6, stop="99")
+        spoken += said.usage.completion_tokens
+        if turn:
+            kill_one_worker()
+        messages.append({"role": "user", "content": said.choices[0].message.content})
+        messages.append(create(model=model, messages=messages, max_tokens=8).choices[0].message)
+    return {"score": len(messages[-1].content), "spoken": spoken}
+"""
+
 SKYRL = """
 from mine import kill_one_worker
 from skyrl_gym.envs.base_text_env import BaseTextEnv
@@ -75,11 +92,11 @@ class Twice(BaseTextEnv):
 """
 
 
-def replayed_turns(job, keys):
+def replayed_turns(job, keys, *flags):
     (job.folder.path.parent / "mine.py").write_text(CODE)
-    Episodes(
-        job, {"training.steps": 2, "fault_tolerance.replica_groups": 1} | keys
-    ).start().finish()
+    Episodes(job, {"training.steps": 2, "fault_tolerance.replica_groups": 1} | keys).start(
+        *flags
+    ).finish()
     [recovery] = [event.data for event in job.events(Kind.PARTIAL) if event.phase == "recover"]
     assert recovery["recovery"] == "replay"
     assert job.left(within_s=10) == []
@@ -91,6 +108,18 @@ def test_an_openai_agent(tmp_path):
     (tmp_path / "chatting.py").write_text(OPENAI)
     with Job(tmp_path / "run") as job:
         assert replayed_turns(job, {"environment.agent": "chatting.py:play"}) == 1
+
+
+def test_an_agent_with_a_simulated_user(tmp_path):
+    (tmp_path / "chatting.py").write_text(SIMULATED_USER)
+    groups = [
+        {"name": "main"},
+        {"name": "user", "role": "frozen", "model": str(tmp_path / "model")},
+    ]
+    with Job(tmp_path / "run") as job:
+        keys = {"environment.agent": "chatting.py:play", "rollout.engines": None}
+        assert replayed_turns(job, keys, "--rollout.groups", json.dumps(groups)) == 0
+        assert all(2 <= row["rewards/environment/spoken"] <= 12 for row in job.metrics())
 
 
 def test_a_verifiers_environment(tmp_path):

@@ -7,14 +7,17 @@ from collections import Counter
 from pathlib import Path
 
 from config_jobs import job
-from rollout_parts import Host, Running, ScriptedServing
+from rollout_parts import EventList, Host, Running, ScriptedServing
 from support.tool_models import call_text, reply_ids, save_tool_model
 
 from torchtitan_rl_ft.journal.samples import Sample
+from torchtitan_rl_ft.rollout.frozen_groups import FrozenGroups
+from torchtitan_rl_ft.rollout.judges import Judges
 from torchtitan_rl_ft.rollout.judging import open_environment, open_scorer
 from torchtitan_rl_ft.rollout.serving_client import sample_seed
 from torchtitan_rl_ft.task.data.codec import Codec
 from torchtitan_rl_ft.task.plugins.protocols import PluginContext, Prompt
+from torchtitan_rl_ft.task.rewards.questions import answering
 
 CALLS = 3
 """In each episode, before its answer."""
@@ -137,6 +140,7 @@ class EpisodeJob:
 
     def __init__(self, folder, source="Game", **keys):
         self.folder, self.warnings = folder, []
+        self.tables, self.frozen = "", None  # more TOML, and what stands in for frozen groups
         self.codec = Codec.of(save_tool_model(folder / "model"))
         self.model = CallingModel(self.codec)
         (folder / "game.py").write_text(GAME)
@@ -159,9 +163,11 @@ class EpisodeJob:
     @contextlib.asynccontextmanager
     async def running(self, steps=1):
         lines = (f"{key.replace('__', '.')} = {json.dumps(v)}\n" for key, v in self.keys.items())
-        resolved, warn = job(self.folder, "".join(lines)), self.warnings.append
+        resolved, warn = job(self.folder, "".join(lines) + self.tables), self.warnings.append
+        judges = Judges(resolved, warn, FrozenGroups(resolved.sections, self.frozen, EventList()))
         context = PluginContext(0, self.codec.tokenizer, self.folder / "model")
         async with (
+            answering(judges.answer, judges.complete) if self.frozen else contextlib.nullcontext(),
             open_environment(resolved, context, self.codec, warn) as environment,
             open_scorer(resolved, context, warn, lambda: 0, environment) as judge,
         ):

@@ -53,7 +53,8 @@ class Episode:
 
 class Episodes:
     def __init__(self, job, keys, **model):
-        """The keys of [environment] go on the command line, and the others into job.toml."""
+        """The keys of [environment] go on the command line, and the others into job.toml. None
+        removes a key."""
         folder = job.folder.path.parent
         self.job, self._calls = job, folder / "calls"
         self._calls.mkdir(parents=True)
@@ -63,7 +64,9 @@ class Episodes:
         (folder / "rows.jsonl").write_text("".join(f'{{"prompt": "{n}"}}\n' for n in range(100)))
         self.model = make_calling_model(folder / "model", **model)
         paths = {"job.dump_folder": str(job.folder.path), "model.hf_assets_path": str(self.model)}
-        self.keys = _debug_keys() | KEYS | paths | keys
+        self.keys = {
+            k: v for k, v in (_debug_keys() | KEYS | paths | keys).items() if v is not None
+        }
         self._flags = {k: v for k, v in keys.items() if k.startswith("environment.")}
         lines = (f"{k} = {json.dumps(v)}\n" for k, v in self.keys.items() if k not in self._flags)
         (folder / "job.toml").write_text("".join(lines))

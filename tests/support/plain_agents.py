@@ -26,10 +26,12 @@ def chat(base_url, api_key, messages, **more):
 
 
 class SeedWriter(CallingModel):
-    """Writes each request's seed."""
+    """Writes each request's seed, or else `text`."""
+
+    text = ""
 
     def reply(self, request, seed, turn):
-        ids, version = reply_ids(self.codec, f"#{seed:010}"), self.served.number
+        ids, version = reply_ids(self.codec, self.text or f"#{seed:010}"), self.served.number
         n = len(ids)
         return Sample(ids, [-0.5] * n, [version] * n, "stop", "engine", version, version)
 

@@ -26,12 +26,14 @@ from torchtitan_rl_ft.config.sections.environment import LOWEST
 from torchtitan_rl_ft.journal.drop_kinds import TOO_LONG
 from torchtitan_rl_ft.journal.episode_turns import TurnRow
 from torchtitan_rl_ft.journal.samples import Sample, encode
+from torchtitan_rl_ft.rollout.asides import AsideAnswers
 from torchtitan_rl_ft.rollout.episode import Episode, GroupDropped
 from torchtitan_rl_ft.rollout.episode_state import (
     End,
     EpisodeRecovery,
     EpisodeStart,
     EpisodeState,
+    FrozenReply,
     Observation,
     Record,
     Reply,
@@ -53,6 +55,7 @@ from torchtitan_rl_ft.task.environments.protocol import Message, Tool
 from torchtitan_rl_ft.task.plugins.failures import Failure
 from torchtitan_rl_ft.task.plugins.protocols import Prompt, Response, describe_prompt
 from torchtitan_rl_ft.task.plugins.retries import Retries, Tries, Verdict
+from torchtitan_rl_ft.task.rewards.questions import Line
 from torchtitan_rl_ft.task.rewards.scores import Score
 
 T = TypeVar("T")
@@ -106,6 +109,8 @@ class EnvironmentEpisode(Episode):
             self._seed = sample_seed(self._config.rl.seed, prompt.epoch, prompt.index, -1)
         self._state = EpisodeState(self._config, environment.chat, prompt, held_out)
         self._instance: Instance | None = None
+        self._line: Line | None = None
+        """Takes the requests of the instance's agent that are no turns."""
         self._retries = retries
         self._loss: InstanceLost | None = None
         """The last failure of a step or a reward. Until there is one, a journaled episode can have
@@ -287,7 +292,8 @@ class EnvironmentEpisode(Episode):
         row = TurnRow(self.index, encode(record, packed=True), snapshot, ends_reply)
         self._state.apply(record, snapshot)
         gives_up = isinstance(record, End) and record.outcome in ("failed", "abandoned")
-        self.times.settle(lost=gives_up or isinstance(record, EpisodeRecovery))
+        if not isinstance(record, FrozenReply):  # which comes in the middle of a call
+            self.times.settle(lost=gives_up or isinstance(record, EpisodeRecovery))
         await self._partial.keep_turn(row)
 
     async def _connect(self) -> None:
@@ -378,7 +384,12 @@ class EnvironmentEpisode(Episode):
         instance = self._instance = await pool.acquire(fresh=fresh or self._tries is not None)
         instance.name(f"episode {self.index + 1} of {describe_prompt(self._prompt)}")
         key = next(iter(expected), "")
-        messages, tools = await self._call(instance.reset(self._data_row(), self._seed, key))
+        if self._environment.config.environment.has_endpoint:
+            self._line = Line.for_agent(AsideAnswers(self._state, self._seed, self._record))
+        ticket = self._line.ticket if self._line else None
+        messages, tools = await self._call(
+            instance.reset(self._data_row(), self._seed, key, ticket)
+        )
         if not self.is_retrying:
             self._got_past_failure()
         first = start = self._start(instance, messages, tools, instance.first_ask)
@@ -570,13 +581,19 @@ class EnvironmentEpisode(Episode):
         self._environment.calls += 1
         retries = None if is_retry or self.is_retrying else self._retries
         try:
-            with retries.waits.working() if retries else contextlib.nullcontext():
+            with (
+                retries.waits.working() if retries else contextlib.nullcontext(),
+                self._line.in_use() if self._line else contextlib.nullcontext(),
+            ):
                 return await call
         finally:
             self._environment.calls -= 1
             self.times.called(started_s)
 
     def _release(self) -> None:
+        if self._line is not None:
+            self._line.close()
+            self._line = None
         if self._instance is not None:
             self._instance.release()
             self._instance = None

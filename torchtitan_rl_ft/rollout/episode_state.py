@@ -2,7 +2,8 @@
 
     Start  Reply Observation  Reply Observation  ...  End
 
-A Recovery can stand anywhere in between. Another Start begins the episode again.
+A Recovery can stand anywhere in between, and a FrozenReply anywhere before the End. Another Start
+begins the episode again.
 
 An agent's observation names the conversation that it and the next reply belong to, and can open a
 new one. A conversation has one row of tokens, and gets another whenever the context of a request
@@ -22,6 +23,7 @@ from torchtitan_rl_ft.config.sections import Sections
 from torchtitan_rl_ft.journal.samples import NOT_SAMPLED, Column, Ids, Sample
 from torchtitan_rl_ft.rollout.episode import Row
 from torchtitan_rl_ft.rollout.episode_end import End
+from torchtitan_rl_ft.rollout.frozen_chats import Completion
 from torchtitan_rl_ft.rollout.serving_client import row_label
 from torchtitan_rl_ft.rollout.transcript import Outcome, Transcript
 from torchtitan_rl_ft.task.data.contexts import Contexts
@@ -100,7 +102,14 @@ class EpisodeRecovery(Struct, tag=True):
     took_s: float
 
 
-Record = EpisodeStart | Reply | Observation | EpisodeRecovery | End
+class FrozenReply(Struct, tag=True):
+    """A frozen group's answer to the agent's request with this `Chat.key`."""
+
+    key: str
+    completion: Completion
+
+
+Record = EpisodeStart | Reply | Observation | EpisodeRecovery | FrozenReply | End
 
 
 @dataclass
@@ -213,6 +222,7 @@ class EpisodeState:
         self.ask = Ask()
         """What the next reply is for."""
         self.turns: list[Turn] = []
+        self.frozen_replies: dict[str, Completion] = {}
         self.snapshot: str | None = None
         self.end: End | None = None
         self.restarts = self._recoveries = 0
@@ -255,6 +265,8 @@ class EpisodeState:
                     self._continue(self.conversations[self.ask.row], record)
                 self.turns[-1].observation, self.snapshot = record, snapshot
                 self._tool_s += record.took_s
+            case FrozenReply(key, completion):
+                self.frozen_replies[key] = completion
             case EpisodeRecovery():
                 self._recoveries += 1
                 self._recovery_s += record.took_s
@@ -376,7 +388,9 @@ class EpisodeState:
         turn, expected = self.turns[number - 1], next(iter(self.expected(number)), "")
         place = f"{sample}.{self.rows[turn.row].label}.{turn.prompt_tokens}"
         tokens, reason = len(turn.reply.output_ids), str(turn.reply.finish_reason)
-        return Cue(turn.prompt_tokens, tokens, reason, expected, place)
+        dialogue = self.rows[turn.row].dialogue
+        stop = dialogue.stop_string(turn.reply.output_ids, turn.after, turn.ask.stop)
+        return Cue(turn.prompt_tokens, tokens, reason, expected, place, stop_string=stop)
 
     def text(self, turn: Turn, *, opening_tag: bool) -> str:
         """See `Dialogue.text`."""

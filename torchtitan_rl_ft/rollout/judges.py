@@ -1,4 +1,4 @@
-"""Answers the questions of rewards with the job's frozen engine groups."""
+"""Answers the questions of rewards and the requests of agents with the frozen engine groups."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import functools
 import json
 import secrets
 import sys
+import zlib
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
@@ -25,11 +26,12 @@ from torchtitan_rl_ft.config.derived.groups import takes_versions
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.sections import EngineGroup
 from torchtitan_rl_ft.journal.samples import GenerateRequest
+from torchtitan_rl_ft.rollout.frozen_chats import Chat, Completion, FrozenFormat, completion
 from torchtitan_rl_ft.rollout.frozen_groups import FrozenGroups
-from torchtitan_rl_ft.rollout.serving_client import GenerationFailed
+from torchtitan_rl_ft.rollout.serving_client import GenerationFailed, sample_seed
 from torchtitan_rl_ft.task.data.chat_template import ChatTemplate
 from torchtitan_rl_ft.task.data.codec import Codec
-from torchtitan_rl_ft.task.data.dialogue import Style
+from torchtitan_rl_ft.task.data.dialogue import Dialogue, Style
 from torchtitan_rl_ft.task.data.quoting import Quoter
 from torchtitan_rl_ft.task.rewards.judge import JudgeError
 from torchtitan_rl_ft.task.rewards.questions import NoJudge
@@ -66,7 +68,12 @@ class _Model:
             context = frozen_context(resolved.sections.rollout, group, folder)
             self.context = context - UNUSED_BY_INPUT if context else sys.maxsize
             self._chat = ChatTemplate.of(folder, self.codec.tokenizer)
+        self._folder = folder
         self._quoter, self._style = Quoter(self.codec), functools.lru_cache(self._new_style)
+
+    @functools.cached_property
+    def format(self) -> FrozenFormat:
+        return FrozenFormat(self.codec, self._folder)
 
     def encode(self, question: _Question) -> list[int]:
         """No text of a message becomes a control token. Raises ValueError, ConfigError."""
@@ -124,6 +131,49 @@ class Judges:
                 self._warn(str(e))
             raise
 
+    async def complete(self, chat: Chat, seed: int) -> Completion:
+        """Answer the request of an agent whose episode has this `seed`. Without `frozen`, a
+        stand-in for the reply lets the episode go on. Raises ValueError, GenerationFailed."""
+
+        def render() -> tuple[_Model, Dialogue]:
+            model = self._model(chat.group)
+            return model, model.format.open(chat)
+
+        model, dialogue = await asyncio.wrap_future(self._encoder.submit(render))
+        ids, sampling = dialogue.prompt_ids, chat.sampling
+        if sampling is None:
+            return Completion(len(ids))
+        if len(ids) >= model.context:
+            return Completion(len(ids), exceeded=model.context)
+        if self._frozen is None:
+            self._show(model, ids)
+            text = f"(the reply of {model.name})"
+            return Completion(len(ids), message={"role": "assistant", "content": text})
+        limit = min(chat.max_tokens or self._rollout.max_response_tokens, model.context - len(ids))
+        own = {"temperature": sampling.temperature, "top_p": sampling.top_p}
+        request = self._request(
+            model, ids, limit, own | {"top_k": sampling.top_k or -1, "stop": chat.stop}
+        )
+        number = zlib.crc32(chat.key.encode())
+        source = (seed, number) if sampling.seed is None else (sampling.seed, 0)
+        seeds = [sample_seed(*source, 0, 0)]
+        request = msgspec.structs.replace(request, seeds=seeds, stop_in_thinking=False)
+        (reply,) = await self._frozen.generate(request)
+        return completion(chat, dialogue, reply)
+
+    def _request(
+        self, model: _Model, ids: list[int], limit: int, sampling: dict[str, Any]
+    ) -> GenerateRequest:
+        return GenerateRequest(
+            f"{model.name}-{secrets.token_hex(8)}",
+            ids,
+            n=1,
+            sampling=sampling
+            | {"max_new_tokens": limit, "stop_token_ids": list(model.codec.end_ids)},
+            timeout_s=self._rollout.request_timeout_s,
+            group=model.name,
+        )
+
     def _prompt(self, text: bytes) -> _Prompt:
         try:
             question = msgspec.json.decode(text, type=_Question)
@@ -153,19 +203,8 @@ class Judges:
     async def _generate(self, frozen: FrozenGroups, prompt: _Prompt) -> str:
         model = prompt.model
         limit = prompt.max_tokens or min(DEFAULT_MAX_TOKENS, 1 + prompt.spare_tokens)
-        request = GenerateRequest(
-            f"{model.name}-{secrets.token_hex(8)}",
-            prompt.ids,
-            n=1,
-            # Seeds would not do: a greedy request changes what SGLang draws for its whole batch.
-            sampling={
-                "temperature": 0.0,
-                "max_new_tokens": limit,
-                "stop_token_ids": list(model.codec.end_ids),
-            },
-            timeout_s=self._rollout.request_timeout_s,
-            group=model.name,
-        )
+        # Seeds would not do: a greedy request changes what SGLang draws for its whole batch.
+        request = self._request(model, prompt.ids, limit, {"temperature": 0.0})
         try:
             (reply,) = await frozen.generate(request)
         except GenerationFailed as e:
@@ -186,10 +225,13 @@ class Judges:
             )
         return text
 
+    def _show(self, model: _Model, ids: list[int]) -> None:
+        text = model.codec.tokenizer.decode(ids, skip_special_tokens=False)
+        self.unanswered.setdefault(model.name, text)
+
     def _note(self, prompt: _Prompt) -> None:
         model, key = prompt.model, "rollout.max_response_tokens"
-        text = model.codec.tokenizer.decode(prompt.ids, skip_special_tokens=False)
-        self.unanswered.setdefault(model.name, text)
+        self._show(model, prompt.ids)
         is_tight = prompt.spare_tokens < self._rollout.max_response_tokens
         if is_tight and self._once.first((model.name, "room")):
             self._warn(

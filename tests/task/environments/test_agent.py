@@ -21,7 +21,14 @@ from support.scripted_agents import ASK, MORE, ROW, TOOLS, call, client, result,
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.task.environments import exchanges
 from torchtitan_rl_ft.task.environments.adapters import agent
-from torchtitan_rl_ft.task.environments.asking import END, Cue, ModelError, Rules, Unsupported
+from torchtitan_rl_ft.task.environments.asking import (
+    END,
+    Asking,
+    Cue,
+    ModelError,
+    Rules,
+    Unsupported,
+)
 from torchtitan_rl_ft.task.environments.endpoint import Endpoint
 from torchtitan_rl_ft.task.environments.masking import Mask
 from torchtitan_rl_ft.task.environments.openai_format import Refusal
@@ -551,4 +558,4 @@ def test_an_endpoint_that_cannot_accept_fails_the_episode():
         mock.patch.object(socket.socket, "accept", side_effect=error),
         pytest.raises(Refusal, match="Too many open files"),
     ):
-        Endpoint().exchanges.next(Mask())
+        Endpoint(Asking()).exchanges.next(Mask())

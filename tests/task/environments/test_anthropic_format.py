@@ -112,6 +112,23 @@ def test_a_request_that_is_too_long_has_anthropics_wording(messaging):
     assert env.step(say())[2] and env.get_reward() == 1
 
 
+def test_a_stop_sequence_is_named(messaging):
+    def play(create):
+        reply = create(messages=[ASK], stop_sequences=["End"])
+        return (reply.stop_reason, reply.stop_sequence) == ("stop_sequence", "End")
+
+    env = messaging(play, stream=True)
+    env.reset(ROW, 0)
+    env.cue = Cue(stop_string="End")
+    assert env.step(say())[2] and env.get_reward() == 1
+
+
+def test_thinking_becomes_an_argument_of_the_template(messaging):
+    env = messaging(lambda create: create(messages=[ASK], thinking={"type": "disabled"}))
+    env.reset(ROW, 0)
+    assert env.ask.arguments == {"enable_thinking": False}
+
+
 def test_a_limit_has_anthropics_reason_and_wording(messaging):
     def play(create):
         assert create(messages=[ASK]).stop_reason == "max_tokens"
@@ -131,6 +148,7 @@ def test_a_limit_has_anthropics_reason_and_wording(messaging):
         ({"messages": [ASK, say("It is")]}, "not continued"),
         ({"tools": [{"type": "web_search_20250305", "name": "web_search"}]}, "unsupported_tool"),
         ({"tools": [{"input_schema": {}}]}, "a tool needs a name"),
+        ({"thinking": {"type": "enabled", "budget_tokens": 9}}, "budget_tokens = 9"),
         ({"tool_choice": {"type": "some"}}, "invalid_request"),
     ],
 )

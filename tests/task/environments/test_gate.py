@@ -15,6 +15,7 @@ from torchtitan_rl_ft.base.host.ports import free_port
 from torchtitan_rl_ft.base.limits import MAX_BODY_BYTES, MAX_HEADER_BYTES
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.task.environments import endpoint, gate
+from torchtitan_rl_ft.task.environments.asking import Asking
 from torchtitan_rl_ft.task.environments.masking import Mask
 from torchtitan_rl_ft.task.environments.openai_format import Answer, Refusal
 
@@ -23,7 +24,9 @@ from torchtitan_rl_ft.task.environments.openai_format import Answer, Refusal
 async def episodes(count):
     with mock.patch.dict(os.environ):
         opened = gate.Gate(f"127.0.0.1:{free_port()}")
-        endpoints = [endpoint.Endpoint(opened.address) for _ in range(count)]
+        settings = Asking()
+        settings.gate = opened.address
+        endpoints = [endpoint.Endpoint(settings) for _ in range(count)]
         try:
             yield opened, *endpoints
         finally:

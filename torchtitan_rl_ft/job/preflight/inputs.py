@@ -84,7 +84,7 @@ def _run(inputs: Inputs, warn: Warn, scoring: Awaitable[dict[str, Any]]) -> dict
     judges = Judges(inputs.resolved, warn)
 
     async def score() -> dict[str, Any]:
-        async with answering(judges.answer):
+        async with answering(judges.answer, judges.complete):
             return await scoring
 
     found = asyncio.run(score())

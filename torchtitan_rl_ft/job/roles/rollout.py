@@ -199,7 +199,7 @@ async def _run(resolved: Resolved, folder: RunFolder, events: EventLog) -> int:
                 sections, ledger, client, codec, events, folder, is_set, plugged.stage
             )
             judges = Judges(resolved, functools.partial(log.warn, events), context.frozen)
-            await stack.enter_async_context(answering(judges.answer))
+            await stack.enter_async_context(answering(judges.answer, judges.complete))
             driver = _loop(resolved, context, plugged, evaluations)
         app = make_app(secret, [*ledger_service.routes(ledger), *service.routes(driver)])
         url, runner = await start(app, own_address())

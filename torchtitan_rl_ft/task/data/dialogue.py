@@ -350,6 +350,16 @@ class Dialogue:
         text = StopStrings(self._codec.stop, thinking).cut(text, keep=True)
         return thinking.opened + text if opening_tag else text
 
+    def stop_string(
+        self, reply_ids: Sequence[int], after: Sequence[int] | None, stop: Sequence[str]
+    ) -> str:
+        """Return the string of `stop` that has ended a reply, if any. See `text`."""
+        if not stop:
+            return ""
+        return StopStrings(stop, self.thinking_at(after)).first(
+            self._codec.response_text(reply_ids)
+        )
+
     def tag_before(self, text: str, prompt: str, after: Sequence[int] | None) -> str:
         """Return the thinking tag to put in front of the last reply, so that rewards parse it
         correctly.

@@ -24,6 +24,10 @@ class StopStrings:
         """`text` up to the first stop string, with that string if `keep`."""
         return text[: min((span[keep] for span in self._spans(text)), default=None)]
 
+    def first(self, text: str) -> str:
+        """The stop string at which `text` is cut, if any."""
+        return text[slice(*min(self._spans(text), default=(0, 0)))]
+
     def length(self, tokenizer: Tokenizer, ids: Sequence[int]) -> int | None:
         """The number of tokens up to the one that completes the first stop string, if any."""
 

@@ -7,7 +7,6 @@ from collections.abc import Iterator
 from typing import Any
 
 from torchtitan_rl_ft.task.environments.openai_format import (
-    MODEL,
     Answer,
     ContextFull,
     Json,
@@ -57,14 +56,16 @@ def as_request(body: Json) -> Json:
 def write(body: Json, answer: Answer) -> str:
     """The answer to `body`. A stream has one delta for each block."""
     usage = {"input_tokens": answer.prompt_tokens, "output_tokens": answer.completion_tokens}
+    reason = _STOP_REASONS.get(answer.finish_reason)
+    reason = reason or ("stop_sequence" if answer.stop_string else "end_turn")
     message = {
         "id": f"msg_{answer.id}",
         "type": "message",
         "role": "assistant",
-        "model": MODEL,
+        "model": answer.model,
         "content": list(_blocks(answer)),
-        "stop_reason": _STOP_REASONS.get(answer.finish_reason, "end_turn"),
-        "stop_sequence": None,
+        "stop_reason": reason,
+        "stop_sequence": answer.stop_string if reason == "stop_sequence" else None,
         "usage": usage | {"cache_creation_input_tokens": 0, "cache_read_input_tokens": 0},
     }
     return named_events(_events(message)) if body.get("stream") else json.dumps(message)

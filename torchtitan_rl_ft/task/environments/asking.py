@@ -9,12 +9,15 @@ each conversation one row of tokens, and another whenever a request does not ext
 
 from __future__ import annotations
 
+import base64
+import hashlib
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
 from torchtitan_rl_ft.task.environments.masking import Mask
 from torchtitan_rl_ft.task.environments.protocol import Message, Tool
+from torchtitan_rl_ft.task.rewards.judge import Ticket
 
 END = "end"
 
@@ -96,6 +99,9 @@ class Cue:
     exceeded: int = 0
     """If set, there is no reply, because `prompt_tokens` leave no room within this limit."""
 
+    stop_string: str = ""
+    """The request's stop string that has ended the reply, if any."""
+
 
 class Asking:
     """The base of an environment that chooses its rows."""
@@ -117,3 +123,14 @@ class Asking:
 
     gate = ""
     """The host sets this to `Gate.address`, if the job has environment.endpoint_address."""
+
+    frozen_groups: Sequence[str] = ()
+    ticket: Ticket | None = None
+    """The host sets these for asides.py: the names of the job's groups, and the way to ask them."""
+
+
+def call_id(*identity: Any) -> str:
+    """Agents print ids into prompts, so a seed must fix them. Mistral's templates require nine
+    letters or digits."""
+    digest = hashlib.sha256(repr(identity).encode()).digest()
+    return base64.b64encode(digest, altchars=b"Aa")[:9].decode()

@@ -25,6 +25,8 @@ from torchtitan_rl_ft.base.limits import (
     is_too_deep,
 )
 from torchtitan_rl_ft.task.environments import anthropic_format
+from torchtitan_rl_ft.task.environments.asides import Asides
+from torchtitan_rl_ft.task.environments.asking import Asking
 from torchtitan_rl_ft.task.environments.exchanges import Attempt, Exchanges
 from torchtitan_rl_ft.task.environments.openai_format import (
     MODEL,
@@ -39,6 +41,7 @@ from torchtitan_rl_ft.task.environments.responses_format import Responses
 
 HOST = "127.0.0.1"
 CHAT, RESPONSES, MESSAGES = "/v1/chat/completions", "/v1/responses", "/v1/messages"
+COUNT = f"{MESSAGES}/count_tokens"
 WRONG_KEY = Refusal("invalid_api_key", "use the api_key of a running episode", 401)
 
 
@@ -54,9 +57,9 @@ def inbox(port: int, api_key: bytes) -> str:
 
 
 class Endpoint:
-    def __init__(self, gate: str = "") -> None:
-        """`gate` is the HOST:PORT of a `Gate`. Without one, this listens on a port of loopback."""
-        self.api_key = secrets.token_hex(24)
+    def __init__(self, settings: Asking) -> None:
+        """Without a gate in `settings`, this listens on a port of loopback."""
+        self.api_key, gate = secrets.token_hex(24), settings.gate
         self._has_gate, self.closed = bool(gate), False
         if gate:
             self._listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
@@ -69,13 +72,20 @@ class Endpoint:
         _bypass_proxies(address.rpartition(":")[0].strip("[]"))
         self.base_url = f"http://{address}/v1"
         self.exchanges, responses = Exchanges(), Responses()
+        self.asides = Asides(settings, self.exchanges)
         self.formats = {
             CHAT: _Format(lambda body: body, completion),
             RESPONSES: _Format(responses.as_chat, responses.write),
             MESSAGES: _Format(anthropic_format.as_request, anthropic_format.write),
+            COUNT: _Format(anthropic_format.as_chat, anthropic_format.write),
         }
         self.places = threading.Semaphore(MAX_OPEN_REQUESTS)
         threading.Thread(target=self._accept, name="endpoint", daemon=True).start()
+
+    def end_requests(self) -> None:
+        """Refuse the requests that wait, and all later ones."""
+        self.exchanges.end()
+        self.asides.end()
 
     def close(self) -> None:
         """The key opens nothing from now on."""
@@ -148,8 +158,10 @@ class _Handler(BaseHTTPRequestHandler):
     def do_GET(self) -> None:
         if not self._authorize():
             return
-        model = {"id": MODEL, "object": "model", "created": 0, "owned_by": "torchtitan"}
-        pages = {"/v1/models": {"object": "list", "data": [model]}, f"/v1/models/{MODEL}": model}
+        fields = {"object": "model", "created": 0, "owned_by": "torchtitan"}
+        models = [{"id": name, **fields} for name in (MODEL, *self.server.asides.groups)]
+        pages = {f"/v1/models/{each['id']}": each for each in models}
+        pages["/v1/models"] = {"object": "list", "data": models}
         if page := pages.get(self._route):
             self._send(200, json.dumps(page))
         else:
@@ -184,10 +196,18 @@ class _Handler(BaseHTTPRequestHandler):
         except (ValueError, LookupError, TypeError, AttributeError, RecursionError) as e:
             reason = f"send JSON with messages and function tools ({type(e).__name__}: {e})"
             raise Refusal("invalid_request", reason) from e
+        asides = self.server.asides
+        group = asides.group_of(body)
+        if self._route == COUNT:
+            return self._send(200, json.dumps({"input_tokens": asides.count(group, request)}))
         retries, timeout_s = self._stated("Retry-Count", 0), self._stated("Read-Timeout", math.inf)
         attempt = Attempt(self.connection, self._number, retries, timeout_s)
-        text = form.write(body, self.server.exchanges.complete(request, attempt))
-        self._send(200, text, "text/event-stream" if body.get("stream") else "application/json")
+        if group:
+            answer = asides.complete(group, request, body, attempt)
+        else:
+            answer = self.server.exchanges.complete(request, attempt)
+        kind = "text/event-stream" if body.get("stream") else "application/json"
+        return self._send(200, form.write(body, answer), kind)
 
     def _stated(self, name: str, default: float) -> float:
         """A number that OpenAI's and Anthropic's clients send about themselves."""

@@ -175,8 +175,11 @@ class Exchanges:
                 self._refusal = self._refusal or refusal
             self._changed.notify_all()
 
-    def complete(self, request: Request, attempt: Attempt) -> Answer:
-        """Waits for the answer. Raises Refusal, or ConnectionError if the client hangs up."""
+    def complete(
+        self, request: Request, attempt: Attempt, begin: Callable[[Exchange], None] | None = None
+    ) -> Answer:
+        """Waits for the answer. `begin` gets the exchange, unless this attempt repeats an earlier
+        one. Raises Refusal, or ConnectionError if the client hangs up."""
         threading.Thread(target=self._watch, args=(attempt,), daemon=True).start()
         with self._changed:
             exchange = self._repeated(request, attempt)
@@ -184,6 +187,8 @@ class Exchanges:
                 self._check_open()
                 pause_s = attempt.sent_s - self._answered_s
                 self._all.append(exchange := Exchange(request, attempt, self._answers, pause_s))
+                if begin:
+                    begin(exchange)
             exchange.attempt = attempt
             self._changed.notify_all()
             while not attempt.hung_up:

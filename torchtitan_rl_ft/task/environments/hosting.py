@@ -6,7 +6,6 @@ import atexit
 import base64
 import contextlib
 import gc
-import hashlib
 import inspect
 import io
 import pickle
@@ -19,7 +18,7 @@ from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.task.environments import adapters, handover, names, results, seeding
 from torchtitan_rl_ft.task.environments.adapters.agent import AgentEnvironment, StillRuns
 from torchtitan_rl_ft.task.environments.adapters.trl import ToolEnvironment, has_snapshots
-from torchtitan_rl_ft.task.environments.asking import Asking, Cue, ModelError, Rules
+from torchtitan_rl_ft.task.environments.asking import Asking, Cue, ModelError, Rules, call_id
 from torchtitan_rl_ft.task.environments.masking import Mask
 from torchtitan_rl_ft.task.environments.protocol import Message
 from torchtitan_rl_ft.task.plugins import loading
@@ -29,6 +28,7 @@ from torchtitan_rl_ft.task.plugins.load_errors import naming
 from torchtitan_rl_ft.task.plugins.typed_json import Tag, join
 from torchtitan_rl_ft.task.plugins.workers.ending import ending
 from torchtitan_rl_ft.task.rewards.conventions import TRL, detect, uses_environments
+from torchtitan_rl_ft.task.rewards.judge import Ticket
 from torchtitan_rl_ft.task.rewards.worker import RewardWorker
 
 Answer = dict[str, Any]
@@ -52,6 +52,8 @@ class Setup:
     cleanup_s: float = 0.0
     rules: dict[str, Any] = field(default_factory=dict)
     """The fields of `Rules`."""
+
+    frozen_groups: list[str] = field(default_factory=list)
 
 
 class EnvironmentHost:
@@ -97,7 +99,12 @@ class EnvironmentHost:
         return {"has_reward": has_reward, "snapshots": snapshots, "hosted": hosted}
 
     def reset(
-        self, row: dict[str, Any], seed: int, expected: str = "", types: Tag = None
+        self,
+        row: dict[str, Any],
+        seed: int,
+        expected: str = "",
+        types: Tag = None,
+        line: dict[str, Any] | None = None,
     ) -> Answer:
         row = join(row, types)
         names.take(names.PLAYING)
@@ -108,6 +115,8 @@ class EnvironmentHost:
             environment.cue, environment.mask = Cue(expected=expected), self._mask
             environment.timeout_s, environment.gate = self._setup.timeout_s, self._setup.gate
             environment.rules = Rules(**self._setup.rules)
+            environment.ticket = Ticket(**line) if line else None
+            environment.frozen_groups = self._setup.frozen_groups
         answer = results.of_reset(awaited(self._environment.reset(row, seed)))
         return answer | {"ask": self._ask(), "hash_seed": seeding.hash_seed()}
 
@@ -121,7 +130,7 @@ class EnvironmentHost:
         if isinstance(self._environment, Asking):
             self._environment.cue = Cue(**cue)
             for n, call in enumerate(message.get("tool_calls") or ()):
-                call["id"] = _call_id(self._seed, cue["place"] or turn, n, call["function"])
+                call["id"] = call_id(self._seed, cue["place"] or turn, n, call["function"])
         if file is None:
             return self._step(message, turn)
         # Serialized now, because the environment may change the message.
@@ -214,13 +223,6 @@ class EnvironmentHost:
     def _optional(self, name: str) -> Any:
         method = getattr(self._environment, name, None)
         return awaited(method()) if method else None
-
-
-def _call_id(*identity: Any) -> str:
-    """Agents print ids into prompts, so a seed must fix them. Mistral's templates require nine
-    letters or digits."""
-    digest = hashlib.sha256(repr(identity).encode()).digest()
-    return base64.b64encode(digest, altchars=b"Aa")[:9].decode()
 
 
 def _needs_instance(spec: str) -> bool:

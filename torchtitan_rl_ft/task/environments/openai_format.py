@@ -40,8 +40,8 @@ _NEUTRAL = {
 _REFUSED = {"n", "logprobs", "top_logprobs", "modalities", "audio", "functions", "function_call"}
 _REFUSED |= {"web_search_options", "background", "conversation", "prompt"}
 # Frameworks send these unasked. The job's keys decide, as the loss depends on how it samples.
-_SAMPLING = {"temperature", "top_p", "top_k", "seed"}
-_KNOWN = _READ | _LABELS | _SAMPLING
+SAMPLING = {"temperature", "top_p", "top_k", "seed"}
+_KNOWN = _READ | _LABELS | SAMPLING
 _MAX_TOKENS = ("max_completion_tokens", "max_output_tokens", "max_tokens")
 _ARGUMENTS = "chat_template_kwargs"
 _OWN_ARGUMENTS = {"messages", "tools", "add_generation_prompt", "continue_final_message"}
@@ -214,6 +214,8 @@ class Answer:
 
     prompt_tokens: int = 0
     completion_tokens: int = 0
+    stop_string: str = ""
+    model: str = MODEL
 
     @property
     def total_tokens(self) -> int:
@@ -388,7 +390,7 @@ def completion(body: Json, answer: Answer) -> str:
         "id": f"chatcmpl-{answer.id}",
         "object": "chat.completion.chunk" if stream else "chat.completion",
         "created": CREATED,
-        "model": MODEL,
+        "model": answer.model,
     }
 
     def part(**choice: Any) -> Json:

@@ -25,6 +25,7 @@ from torchtitan_rl_ft.base.host import open_files
 from torchtitan_rl_ft.base.liveness import clock
 from torchtitan_rl_ft.base.run_folder import ProcessId, is_supervised, start_count
 from torchtitan_rl_ft.config.derived.cleanup import user_cleanup_s
+from torchtitan_rl_ft.config.derived.groups import takes_versions
 from torchtitan_rl_ft.config.derived.model_folder import model_folder
 from torchtitan_rl_ft.config.derived.plugin_spec import PluginSpec
 from torchtitan_rl_ft.config.derived.set_rewards import job_reward_specs, spec_keys, with_own_keys
@@ -172,22 +173,24 @@ class Instance:
         self._worker.work = episode
 
     async def reset(
-        self, row: dict[str, Any], seed: int, expected: str = ""
+        self, row: dict[str, Any], seed: int, expected: str = "", ticket: Ticket | None = None
     ) -> tuple[list[Message], list[Tool]]:
         """Begin an episode for the data `row`, and return its first messages and its tools.
 
         If the environment reports that it is busy, this tries again as long as other episodes hold
         instances and advance. When an agent's episode is repeated, `expected` identifies the first
-        request that the journal has of it (see `Cue.expected`).
+        request that the journal has of it (see `Cue.expected`). `ticket` lets an agent count tokens
+        and ask frozen groups.
         """
         pool = self._pool
         began_s = clock.now()
         pauses = doubling(BUSY_RETRY_S, MAX_BUSY_RETRY_S)
         row, types = split(row)
         arguments = {"row": row, "types": types, "seed": seed}
+        line = vars(ticket) if ticket else None
         try:
             while True:
-                answer = await self._ask("reset", expected=expected, **arguments)
+                answer = await self._ask("reset", expected=expected, line=line, **arguments)
                 if "busy" not in answer:
                     break
                 limit_s = self._timeout_s if pool._holders else MAX_BUSY_RETRY_S
@@ -623,6 +626,7 @@ def _setup(resolved: Resolved) -> Setup:
         timeout_s=config.timeout_s,
         cleanup_s=user_cleanup_s(resolved.sections.rollout.cleanup_timeout),
         rules=vars(Rules(config.keep_thinking, config.lenient, config.ignore_parameters)),
+        frozen_groups=[g.name for g in resolved.sections.rollout.groups if not takes_versions(g)],
         rewards=[],
         reward_context={
             "seed": resolved.sections.rl.seed,

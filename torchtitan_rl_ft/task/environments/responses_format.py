@@ -8,7 +8,6 @@ from typing import Any
 
 from torchtitan_rl_ft.task.environments.openai_format import (
     CREATED,
-    MODEL,
     Answer,
     Json,
     Refusal,
@@ -55,7 +54,7 @@ class Responses:
             "id": name,
             "object": "response",
             "created_at": CREATED,
-            "model": MODEL,
+            "model": answer.model,
             "status": status,
             "error": None,
             "incomplete_details": {"reason": "max_output_tokens"} if cut else None,

@@ -9,7 +9,7 @@ from contextvars import ContextVar
 from torchtitan_rl_ft.base.liveness.stall_limit import stall_limit
 
 kept_waiting: ContextVar[Callable[[], bool]] = ContextVar("kept_waiting", default=lambda: False)
-"""Tells whether the current task's call is waiting for a judge."""
+"""Tells whether the current task's call is waiting for a frozen group, such as a judge."""
 
 
 def call_limit(limit_s: float) -> AbstractAsyncContextManager[None]:

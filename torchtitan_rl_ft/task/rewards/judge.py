@@ -12,6 +12,7 @@ import asyncio
 import contextlib
 import json
 import os
+import select
 import socket
 import threading
 from collections.abc import Callable, Generator, Mapping, Sequence
@@ -93,13 +94,7 @@ class Judge:
             # The event loop that this call would block may be the one that has to answer it.
             tickets[0].blocked = True
             raise JudgeError(BLOCKS_LOOP)
-        with socket.socket(socket.AF_UNIX) as line:
-            # The wait must not end at a default timeout that the user's code has set for sockets.
-            line.settimeout(None)
-            line.connect(tickets[0].address)
-            line.sendall(self._encode(tickets, messages, max_tokens, blocks))
-            with line.makefile("rb") as reply:
-                return _text(reply.readline())
+        return put(tickets, self._question(messages, max_tokens), blocks=blocks)
 
     async def ask_async(self, messages: Question, *, max_tokens: int | None = None) -> str:
         """Ask the judge a question from an `async` reward. Other calls run while this one waits.
@@ -116,7 +111,7 @@ class Judge:
                     line.connect(tickets[0].address)
                     break
                 await asyncio.sleep(_FULL_BACKLOG_S)
-            await loop.sock_sendall(line, self._encode(tickets, messages, max_tokens, False))
+            await loop.sock_sendall(line, _encode(tickets, self._question(messages, max_tokens)))
             while not reply.endswith(b"\n"):
                 data = await loop.sock_recv(line, 1 << 16)
                 if not data:
@@ -124,19 +119,42 @@ class Judge:
                 reply += data
         return _text(reply)
 
-    def _encode(
-        self, tickets: list[Ticket], messages: Question, max_tokens: int | None, blocks: bool
-    ) -> bytes:
-        """Encode a question as one line of JSON, with the keys of the calls that may be asking.
-
-        `blocks` tells the server that the caller is blocking an event loop. The server refuses such
-        a question.
-        """
+    def _question(self, messages: Question, max_tokens: int | None) -> dict[str, Any]:
         if isinstance(messages, str):
             messages = [{"role": "user", "content": messages}]
-        question = {**self._settings, "messages": messages, "max_tokens": max_tokens}
-        asked = {"keys": [t.key for t in tickets], "blocks": blocks, "question": question}
-        return json.dumps(asked, ensure_ascii=False).encode(errors="replace") + b"\n"
+        return {**self._settings, "messages": messages, "max_tokens": max_tokens}
+
+
+def put(
+    tickets: list[Ticket],
+    question: dict[str, Any],
+    on_wait: Callable[[], None] = lambda: None,
+    *,
+    blocks: bool = False,
+) -> str:
+    """Send a question, and return the text of its reply. `on_wait` is called each second until
+    then. Raises JudgeError, OSError."""
+    with socket.socket(socket.AF_UNIX) as line:
+        # The wait must not end at a default timeout that the user's code has set for sockets.
+        line.settimeout(None)
+        line.connect(tickets[0].address)
+        line.sendall(_encode(tickets, question, blocks))
+        readable = select.poll()
+        readable.register(line, select.POLLIN)
+        while not readable.poll(1000):
+            on_wait()
+        with line.makefile("rb") as reply:
+            return _text(reply.readline())
+
+
+def _encode(tickets: list[Ticket], question: dict[str, Any], blocks: bool = False) -> bytes:
+    """Encode a question as one line of JSON, with the keys of the calls that may be asking.
+
+    `blocks` tells the server that the caller is blocking an event loop. The server refuses such a
+    question.
+    """
+    asked = {"keys": [t.key for t in tickets], "blocks": blocks, "question": question}
+    return json.dumps(asked, ensure_ascii=False).encode(errors="replace") + b"\n"
 
 
 @dataclass(eq=False)

@@ -3,20 +3,22 @@
     reward -> Judge (judge.py) -- socket --> this module -> rollout/judges.py -> serving
 
 The wait for a judge happens here, where the user's code cannot mistake it for a failure, and it
-stops the call's time limit.
+stops the call's time limit. An agent's requests for frozen groups take the same way, on a `Line`.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
+import hashlib
 import os
 import secrets
 import socket
-from collections.abc import AsyncGenerator, Awaitable, Callable
+from collections.abc import AsyncGenerator, Awaitable, Callable, Generator
 from contextvars import ContextVar
 from dataclasses import dataclass, field
-from typing import TypeVar
+from typing import Any, TypeVar
 
 import msgspec
 
@@ -31,8 +33,11 @@ Answer = Callable[[bytes], Awaitable[str]]
 """Gives the reply to a question in JSON. A JudgeError is raised in the reward. Any other error also
 replaces the result of the call."""
 
+Complete = Callable[..., Awaitable[Any]]
+"""Has a frozen group answer an agent's request."""
+
 MAX_QUESTIONS = 4096
-"""For one call. A reward that asks without end would never reach its time limit."""
+"""For one call, or one line. A reward that asks without end would never reach its time limit."""
 
 MAX_REPEATS = 8
 """How often a call is repeated because it did not wait for a reply."""
@@ -50,6 +55,7 @@ class _Asked(msgspec.Struct):
 
 @dataclass
 class _Call:
+    answer: Answer
     replies: dict[bytes, asyncio.Task[dict[str, str]]] = field(default_factory=dict)
     questions: float = 0
     waits: int = 0
@@ -58,8 +64,8 @@ class _Call:
 
 
 class _Server:
-    def __init__(self, answer: Answer) -> None:
-        self._answer = answer
+    def __init__(self, answer: Answer, complete: Complete | None) -> None:
+        self.answer, self.complete = answer, complete
         self.address = f"\0torchtitan-judge-{secrets.token_hex(8)}"
         self.calls: dict[str, _Call] = {}  # by a secret key, because anyone on the host can connect
         self.tasks: set[asyncio.Task[None]] = set()
@@ -80,7 +86,7 @@ class _Server:
         if len(asked.keys) > 1:
             reply = await self._reply(asked, calls)
         else:
-            (call,), question = calls, bytes(asked.question)
+            (call,), question = calls, hashlib.sha256(asked.question).digest()
             if question not in call.replies:
                 call.replies[question] = asyncio.create_task(self._reply(asked, calls))
             reply = await call.replies[question]
@@ -95,8 +101,10 @@ class _Server:
             if asked.blocks:
                 raise ConfigError(f"rl.reward: {BLOCKS_LOOP}")
             if min(call.questions for call in calls) > MAX_QUESTIONS:
-                raise JudgeError(f"one call of a reward may ask {MAX_QUESTIONS} questions")
-            return {"text": await self._answer(bytes(asked.question))}
+                raise JudgeError(
+                    f"one call of a reward or an agent may ask {MAX_QUESTIONS} questions"
+                )
+            return {"text": await calls[0].answer(bytes(asked.question))}
         except JudgeError as e:
             return {"error": str(e)}
         except Exception as e:  # raised by `with_judges`
@@ -112,9 +120,10 @@ _server: ContextVar[_Server | None] = ContextVar("server", default=None)
 
 
 @contextlib.asynccontextmanager
-async def answering(answer: Answer) -> AsyncGenerator[None]:
-    """Answer the rewards that are called in this block, or by tasks that start in it."""
-    server, before = _Server(answer), _server.get()
+async def answering(answer: Answer, complete: Complete | None = None) -> AsyncGenerator[None]:
+    """Answer the rewards that are called in this block, or by tasks that start in it. With
+    `complete`, agents can have a `Line` too."""
+    server, before = _Server(answer, complete), _server.get()
     listener = await asyncio.start_unix_server(
         server.accept, server.address, limit=MAX_ANSWER_BYTES, backlog=socket.SOMAXCONN
     )
@@ -128,6 +137,44 @@ async def answering(answer: Answer) -> AsyncGenerator[None]:
             task.cancel()
 
 
+class Line:
+    """Lets code that has `ticket` ask questions, until `close`."""
+
+    def __init__(self, server: _Server, answer: Answer) -> None:
+        self.ticket = Ticket(server.address, os.getpid(), secrets.token_hex(16))
+        self._server = server
+        self._call = server.calls[self.ticket.key] = _Call(answer)
+
+    @classmethod
+    def for_agent(cls, answer: Callable[..., Awaitable[str]]) -> Line | None:
+        """`answer` gets each question, and `complete` of `answering`. None outside that block."""
+        server = _server.get()
+        if server is None or server.complete is None:
+            return None
+        return cls(server, functools.partial(answer, complete=server.complete))
+
+    @contextlib.contextmanager
+    def in_use(self) -> Generator[None]:
+        """Surrounds a call of that code. Its time limit stands still while a question waits, and an
+        answer's error replaces its result."""
+        call, before = self._call, kept_waiting.get()
+        kept_waiting.set(lambda: call.waits > 0 or before())
+        try:
+            yield
+        except Exception:
+            if not call.error:  # or else the call has failed because of that
+                raise
+        finally:
+            kept_waiting.set(before)
+        if call.error:
+            raise call.error
+
+    def close(self) -> None:
+        del self._server.calls[self.ticket.key]
+        for reply in self._call.replies.values():
+            reply.cancel()
+
+
 async def with_judges(attempt: Callable[[Ticket | None], Awaitable[T]]) -> T:
     """Make one call of the user's code, which may ask questions while it holds the ticket.
 
@@ -136,10 +183,8 @@ async def with_judges(attempt: Callable[[Ticket | None], Awaitable[T]]) -> T:
     """
     if (server := _server.get()) is None:
         return await attempt(None)
-    ticket, repeats = Ticket(server.address, os.getpid(), secrets.token_hex(16)), 0
-    call, before = server.calls.setdefault(ticket.key, _Call()), kept_waiting.get()
-    kept_waiting.set(lambda: call.waits > 0)
-    try:
+    with contextlib.closing(Line(server, server.answer)) as line, line.in_use():
+        ticket, call, repeats = line.ticket, line._call, 0
         while True:
             result = await attempt(ticket)
             if ticket.blocked:
@@ -156,12 +201,3 @@ async def with_judges(attempt: Callable[[Ticket | None], Awaitable[T]]) -> T:
                 )
             await asyncio.gather(*unanswered)
             call.gave_up, repeats = False, repeats + 1
-    except Exception:
-        if call.error:  # the attempt has failed because of it
-            raise call.error from None
-        raise
-    finally:
-        kept_waiting.set(before)
-        del server.calls[ticket.key]
-        for reply in call.replies.values():
-            reply.cancel()

@@ -122,7 +122,7 @@ class AgentEnvironment(Asking):
         self._follows_journal = True
 
     def reset(self, row: dict[str, Any], seed: int) -> tuple[list[Message], list[Tool]]:
-        run = self._run = _Run(Endpoint(self.gate), seed)
+        run = self._run = _Run(Endpoint(self), seed)
         self.thread.submit(functools.partial(run.main, self._play, row))
         self._conversations, self._follows_journal = [], True
         # An episode needs a reply, even if the agent has returned without waiting for it.
@@ -156,6 +156,7 @@ class AgentEnvironment(Asking):
             hashlib.sha256(f"{run.seed} {place}".encode()).hexdigest()[:16],
             cue.prompt_tokens,
             cue.completion_tokens,
+            cue.stop_string,
         )
         return self._answer(run, conversation, answer)
 
@@ -164,7 +165,12 @@ class AgentEnvironment(Asking):
         run = self._run
         assert run is not None
         run.exchanges.end(at_limit=True)
+        asides = run.endpoint.asides
+        counted_s = asides.waited_s()
         run.exchanges.wait_for_client(SCORING_SHARE * self.timeout_s)
+        # The agent gets back the time for which a frozen group has kept it waiting.
+        while (owed_s := asides.waited_s() - counted_s) > 0 and not run.ended.wait(owed_s):
+            counted_s += owed_s
         if not run.ended.is_set():
             raise ModelError("the agent did not stop when its episode reached a limit")
         run.check(at_limit=True)
@@ -178,7 +184,7 @@ class AgentEnvironment(Asking):
     def end_requests(self) -> None:
         """Wake the agent's threads that wait for a reply."""
         if run := self._run:
-            run.exchanges.end()
+            run.endpoint.end_requests()
 
     def _answer(
         self, run: _Run, conversation: _Conversation, answer: Answer | ContextFull
@@ -295,7 +301,7 @@ class _Run:
         """Raise the error with which the agent has ended, if any. At a limit, the endpoint's
         refusal makes an agent raise, which is a ModelError unless another service has failed."""
         error = self.error
-        if self.exchanges.timed_out:
+        if self.exchanges.timed_out or self.endpoint.asides.timed_out:
             raise Unsupported(
                 "the agent gave up before its request was answered: give its client timeout=None"
             ) from error
@@ -315,7 +321,7 @@ class _Run:
         """Raises StillRuns."""
         if task := self._task:
             task.get_loop().call_soon_threadsafe(_cancel_unless_cleaning, task)
-        self.exchanges.end()
+        self.endpoint.end_requests()
         stopped = self.ended.wait(STOP_S)
         self.endpoint.close()
         if not stopped:
