@@ -20,6 +20,12 @@ NO_SERVICES = {
     "HF_HUB_DISABLE_TELEMETRY": "1",
     "HF_HUB_OFFLINE": "1",
     "OPENAI_API_KEY": "",
+    # LiteLLM would download each of these lists.
+    "LITELLM_LOCAL_MODEL_COST_MAP": "True",
+    "LITELLM_LOCAL_ANTHROPIC_BETA_HEADERS": "True",
+    "LITELLM_LOCAL_AUTOROUTER_PRESETS": "True",
+    "LITELLM_LOCAL_BLOG_POSTS": "True",
+    "LITELLM_LOCAL_POLICY_TEMPLATES": "True",
 }
 """Keeps the agent frameworks from their hosted services."""
 
@@ -49,6 +55,11 @@ def agent_frameworks() -> Path:
         "langgraph==1.3.6",
         "smolagents[openai]==1.26.0",
     )
+
+
+def remote_clients() -> Path:
+    """Run these libraries with `NO_SERVICES` in their environment."""
+    return interpreter("clients", "mini-swe-agent==3.1.0", "anthropic==2.25.0")
 
 
 def verifiers() -> Path:

@@ -384,7 +384,7 @@ class EnvironmentEpisode(Episode):
         instance = self._instance = await pool.acquire(fresh=fresh or self._tries is not None)
         instance.name(f"episode {self.index + 1} of {describe_prompt(self._prompt)}")
         key = next(iter(expected), "")
-        if self._environment.config.environment.has_endpoint:
+        if self._config.environment.has_endpoint:
             self._line = Line.for_agent(AsideAnswers(self._state, self._seed, self._record))
         ticket = self._line.ticket if self._line else None
         messages, tools = await self._call(
