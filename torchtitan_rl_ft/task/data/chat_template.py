@@ -19,6 +19,7 @@ from jinja2.ext import Extension, loopcontrols
 from jinja2.parser import Parser
 from jinja2.runtime import LoopContext
 from jinja2.sandbox import ImmutableSandboxedEnvironment
+from jinja2.utils import Namespace
 from tokenizers import Tokenizer
 
 from torchtitan_rl_ft.base.storage.listing import glob
@@ -217,13 +218,15 @@ class _GenerationTag(Extension):
 
 
 class _Sandbox(ImmutableSandboxedEnvironment):
-    """Jinja's sandbox, with shortcuts for the two lookups that take most of a template's time."""
+    """Jinja's sandbox, with shortcuts for the lookups that take most of a template's time."""
 
     @override
     def getattr(self, obj: Any, attribute: str) -> Any:
         kind = type(obj)
         if kind is dict and attribute not in _DICT_ATTRIBUTES:
             return obj[attribute] if attribute in obj else self.undefined(obj=obj, name=attribute)
+        if kind is Namespace and not attribute.startswith("_") and hasattr(obj, attribute):
+            return getattr(obj, attribute)  # only the template itself has set it
         if (kind, attribute) in _HARMLESS:
             return getattr(obj, attribute)
         return super().getattr(obj, attribute)

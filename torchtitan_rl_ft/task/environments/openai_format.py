@@ -48,6 +48,7 @@ _OWN_ARGUMENTS = {"messages", "tools", "add_generation_prompt", "continue_final_
 _TEXT_PARTS = {"text": "text", "input_text": "text", "output_text": "text", "refusal": "refusal"}
 _MEDIA_PARTS = ("image", "image_url", "input_image", "audio", "input_audio", "file", "input_file")
 _MEDIA_PARTS += ("audio_url", "video", "video_url")
+_LENIENT = json.JSONDecoder(strict=False)
 _SORTED = json.JSONEncoder(sort_keys=True, ensure_ascii=False)
 
 
@@ -231,7 +232,12 @@ class Answer:
 
 def loads(text: str | bytes) -> Any:
     """Replaces half a surrogate pair, which the model can write as an escape in JSON."""
-    return json.loads(_dumps(json.loads(text, strict=False)).encode(errors="replace"))
+    if isinstance(text, bytes):
+        text = text.decode(json.detect_encoding(text), "surrogatepass")
+    value = _LENIENT.decode(text.encode(errors="replace").decode())
+    if "\\ud" in text or "\\uD" in text:
+        return json.loads(_dumps(value).encode(errors="replace"))
+    return value
 
 
 def _dumps(value: Any) -> str:
