@@ -26,7 +26,8 @@ def test_the_list_has_every_benchmark_and_needs_no_installed_package():
     modules = {p.stem for p in FOLDER.glob("[a-z]*.py")} - {"pages", "report"}
     modules |= {p.parent.name for p in FOLDER.glob("*/__init__.py")} - {"common", "sections"}
     assert {line.split()[0] for line in lines} == modules - {"fault_cost"} | {
-        "fault_cost.lone_group"
+        "episodes.turns",
+        "fault_cost.lone_group",
     }
 
 
