@@ -245,7 +245,35 @@ def test_the_supervisor_scores_only_a_complete_run_again(monkeypatch):
     resume()
 
 
+def log_event(kind, **fields):
+    with contextlib.closing(EventLog(RunFolder("run").events, run="r", role="s", name="s")) as log:
+        log.emit(kind, **fields)
+
+
+def end_job(exit_code, cause="stopped by SIGINT"):
+    log_event(Kind.RUN, phase="end", cause=cause, exit_code=exit_code)
+
+
+def test_a_resume_that_a_scheduler_may_have_started_compares_no_scores():
+    def compares():
+        return {Resume(configured()).step_to_compare(), step_to_compare(configured())} == {SEALED}
+
+    resume()
+    assert not step_to_compare(configured())  # the last job was killed
+    for exit_code in 1, 4, 75, 130:
+        end_job(exit_code, "stopped by SIGTERM")
+        assert not step_to_compare(configured()) and not Resume(configured()).step_to_compare()
+    for exit_code in 2, 3, 130:
+        end_job(exit_code)
+        assert compares()
+        end_job(1)  # this job may not have come to compare them
+        assert compares()
+        log_event(Kind.COMMIT, step=SAVED + 1)
+        assert not step_to_compare(configured())
+
+
 def test_an_unfinished_run_is_compared_only_with_batches_of_its_own_reward():
+    end_job(130)
     assert Resume(configured()).step_to_compare() == SEALED
     assert not Resume(configured("--rl.check_reward=false")).step_to_compare()
     resume()
@@ -346,15 +374,13 @@ def test_a_time_limit_counts_only_if_it_decides_a_score():
 
 
 def test_a_run_that_has_ended_without_a_last_checkpoint_is_complete():
-    with contextlib.closing(EventLog(RunFolder("run").events, run="r", role="s", name="s")) as log:
-        log.emit(Kind.RUN, phase="end", cause="complete", exit_code=0)
+    end_job(0, "complete")
     assert "is complete" in refusal("--optimizer.beta2=0.5")
     resume("--optimizer.beta2=0.5", "--training.steps=10")
 
 
 def test_a_run_that_was_rolled_back_is_not_complete():
-    with contextlib.closing(EventLog(RunFolder("run").events, run="r", role="s", name="s")) as log:
-        log.emit(Kind.RUN, phase="end", cause="complete", exit_code=0)
+    end_job(0, "complete")
     REWARDS["code"]()
     assert "is complete" in refusal()
     assert cli.main(["rollback", "run", f"--to-step={SAVED}", "--yes"]) == 0

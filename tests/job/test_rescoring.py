@@ -1,6 +1,7 @@
 """A run is neither a result nor a start for a reward that scores its responses otherwise."""
 
 import asyncio
+import contextlib
 import json
 import os
 from pathlib import Path
@@ -10,6 +11,7 @@ from episode_hosts import EpisodeJob
 from upgrade import harness
 from upgrade.releases import SEVENTH
 
+from torchtitan_rl_ft.base.events.log import EventLog, Kind
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.job import experiment, user_code
@@ -116,6 +118,8 @@ def resume(check):
     job = check(LONGER, width="float(open('shift').read())")
     own = experiment.Experiment.starting(job, user_code.read(job), 0)
     experiment.write(job.run_folder, [], own)
+    with contextlib.closing(EventLog(job.run_folder.events, run="r", role="s", name="s")) as log:
+        log.emit(Kind.RUN, phase="end", cause="stopped by SIGINT", exit_code=130)
 
     def resume(*keys):
         warnings = []

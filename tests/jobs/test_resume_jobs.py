@@ -15,7 +15,6 @@ from memory_limit import CgroupsForbidden, out_of_memory
 from torchtitan_rl_ft.base.events.log import Kind
 from torchtitan_rl_ft.base.events.metric_rows import committed_rows
 from torchtitan_rl_ft.base.exit_codes import ExitCode
-from torchtitan_rl_ft.job.rescoring import RESPONSES
 from torchtitan_rl_ft.journal.read_only import read_journal
 
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(480)]
@@ -120,6 +119,8 @@ def test_a_mended_reward_resumes_and_its_input_belongs_to_the_result(tmp_path):
         base.write_text("5")
         assert job.start(*keys).end() == ExitCode.CONFIG
         assert "score now gives 5 instead of 0" in job.err()
+        assert job.start(*keys, "--training.steps=6").end() == ExitCode.CONFIG, job.story()
+        assert "To continue from those weights" in job.err() and job.step() == 4
 
 
 # Another layout trains the same batches, after the kernel has killed the trainers ---------
@@ -196,16 +197,14 @@ def test_after_an_out_of_memory_kill_another_layout_goes_on_with_the_same_batche
         assert len(job.events(Kind.SEAL)) == STEPS
         # Until the batches of before are trained again, nothing is generated and nothing judged.
         at_tip_mono_s = next(e.mono_s for e in again if e.step == len(digests))
-        ready_mono_s = max(e.mono_s for e in job.events(Kind.READY) if e.name == "rollout")
-        every = [line.split() for line in counted.read_text().splitlines()]
-        scored = [call for call in every if not started_mono_s < float(call[-1]) < ready_mono_s]
-        # As it started, the rollout role compared a few stored scores once.
-        assert 0 < len(every) - len(scored) <= RESPONSES
-        times = [float(call[-1]) for call in scored]
+        times = [float(line.split()[-1]) for line in counted.read_text().splitlines()]
         accepted = [e.mono_s for e in job.events(Kind.ACCEPT)]
         assert not [t for t in [*times, *accepted] if started_mono_s < t < at_tip_mono_s]
         # Every sample of a batch that was sealed then was judged once, in both jobs together.
-        calls = collections.Counter(f"{epoch}:{index}" for _, epoch, index, _ in scored)
+        calls = collections.Counter(
+            f"{epoch}:{index}"
+            for _, epoch, index, _ in map(str.split, counted.read_text().splitlines())
+        )
         assert {calls[key] for key in sealed} == {SAMPLES}
         assert job.audit().problems == []
         # The engines of the first job serve the second.

@@ -2,7 +2,7 @@
 
 Some prompt groups of the run's last batch are scored again. A function has changed if a score
 differs from the stored one, and if it then gives all responses the same scores in every repeat.
-The supervisor checks a complete run, and the rollout role one that goes on.
+The supervisor checks a complete run, and the rollout role one that its user resumes.
 """
 
 from __future__ import annotations

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Literal, cast
 
 from torchtitan_rl_ft.base.events import types as ev
 from torchtitan_rl_ft.base.events.jsonl import JsonlTail
+from torchtitan_rl_ft.base.exit_codes import ExitCode
 from torchtitan_rl_ft.base.stored_run import StoredRun
 from torchtitan_rl_ft.config.derived import decay
 from torchtitan_rl_ft.config.derived.converted_model import (
@@ -156,7 +157,9 @@ def step_to_compare(job: Resolved) -> int:
 
 def _last_of_own(job: Resolved, experiments: list[Experiment]) -> int:
     """The last step that the journal keeps, if the last of `experiments` would have sampled and
-    scored it in the same way. Else 0."""
+    scored it in the same way, and the job is one that compares its scores. Else 0."""
+    if not (job.sections.rl.check_reward and _needed_its_user(job)):
+        return 0
     journal, order = StoredRun(job.run_folder.journal), DiscardOrder.read(job)
     step = journal.last_sealed_step()
     if order and order.number > journal.last_order():
@@ -166,6 +169,26 @@ def _last_of_own(job: Resolved, experiments: list[Experiment]) -> int:
     own, maker = experiments[-1], earlier[-1]
     changes = own.changes(maker, job.run_folder.latest_inputs())
     return 0 if any(c.shapes_samples and own.is_certain(c, maker) for c in changes) else step
+
+
+def _needed_its_user(job: Resolved) -> bool:
+    """Whether a job has ended since the last commit in a way that no scheduler restarts.
+
+    After a preemption or a failure, a run must go on with nobody there. A reward that counts its
+    calls, or whose programs timed out on a busy host, then repeats another score although nothing
+    has changed.
+    """
+
+    def commit_or_final_end(line: bytes) -> ev.Commit | ev.Run | None:
+        match event := ev.decode_line(line):
+            case ev.Commit() | ev.Run(exit_code=ExitCode.DONE | ExitCode.CONFIG | ExitCode.NUMERIC):
+                return event
+            case ev.Run(exit_code=ExitCode.INTERRUPTED) if "SIGTERM" not in (event.cause or ""):
+                return event
+        return None
+
+    last = JsonlTail(job.run_folder.events, parse=commit_or_final_end).last(1)
+    return any(isinstance(event, ev.Run) for event in last)
 
 
 def trains_nothing(job: Resolved) -> str:
@@ -224,8 +247,7 @@ class Resume:
     def step_to_compare(self) -> int:
         """What `step_to_compare` will give, if a changed score then refuses the job. Else 0."""
         goes_on = 0 < self.saved_step < self._job.get("training.steps") and self._sealed_step
-        is_checked = self._job.sections.rl.check_reward and not self._job.get(ALLOW)
-        if self._outdating or not (goes_on and is_checked):
+        if self._job.get(ALLOW) or self._outdating or not goes_on:
             return 0
         kept = [each for each in self._past if each.after_step < self.saved_step]
         return _last_of_own(self._job, [*kept, self._own])

@@ -365,9 +365,8 @@ async def _load_plugins(
 
 
 def _trains_on(job: Resolved) -> bool:
-    """Whether the job continues a run, and must check that its reward has not changed unseen."""
-    is_checked = job.sections.rl.check_reward and rescored_specs(job.sections)
-    return bool(is_checked and JobPlan.of(job.sections).trains and holds_run(job))
+    """Whether the job continues a run, with a reward that may have changed unseen."""
+    return bool(JobPlan.of(job.sections).trains and rescored_specs(job.sections) and holds_run(job))
 
 
 def _evaluations(
