@@ -112,6 +112,19 @@ def test_a_reward_that_cannot_be_called_vouches_for_no_result(check):
     check(ALLOW, width="open('absent')")
 
 
+@pytest.mark.extended
+def test_a_call_that_fails_once_is_repeated(check):
+    check(colour="0 / (os.path.getsize('calls') > 1)")
+    assert os.path.getsize("calls") == 5
+
+
+@pytest.mark.extended
+def test_a_schedule_over_more_steps_is_no_change(check):
+    """The stored scores are those of the second half."""
+    assert changed_reward(check(LONGER, colour="step < trainer_state.max_steps / 2"), 4) == ""
+    assert changed_reward(check(LONGER, colour="1"), 4).startswith("colour now gives")
+
+
 @pytest.fixture
 def resume(check):
     """Returns the warnings of a rollout role that trains on, with a reward that reads a file."""

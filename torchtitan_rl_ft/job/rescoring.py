@@ -60,6 +60,9 @@ REPEATS = 64, 32, 10, 6
 """For differences in one, two, three or more groups. A judge that errs rarely may have done so in
 training, and be right in a few repeats. That it has done so in several groups is less likely."""
 
+TRIES = 3
+"""A function that fails this many calls before its first score cannot be called."""
+
 TOLERANCE = 1e-4
 """Relative. A reward model rounds differently on other hardware."""
 
@@ -234,7 +237,9 @@ class _Trial:
         self._job, self._context, self._groups, self._skipped = job, context, groups, skipped
         # A function may read the step, and the journal does not say at which one it was called.
         oldest = max(0, step - 1 - job.sections.rl.max_policy_age)
-        self._steps = [*range(step - 1, oldest - 1, -1), 0]
+        # One that reads the number of steps may be constant so far, after the user has raised it.
+        last = max(step, job.get("training.steps")) - 1
+        self._steps = [*dict.fromkeys([*range(step - 1, oldest - 1, -1), 0, last])]
         self._step = step - 1
         self._epochs_per_step = 0.0
         self._images: Path | None = None
@@ -309,19 +314,30 @@ class _Trial:
             await rewards.close()
 
     async def _scores(self, rewards: WeightedRewards) -> dict[_Place, float]:
-        """A failed call gives no score. Raises CallsKeepFailing if a function gives none at all."""
+        """A failed call gives no score. Raises CallsKeepFailing if a function cannot be called."""
         found: dict[_Place, float] = {}
         for group in self._groups:
-            judged = await rewards.judge(group.prompt, group.responses)
-            for term in rewards.of(group.prompt).terms:
-                scores = judged.scores[term.name]
-                for sample, score in enumerate(scores):
-                    if score.value is not None and term.name in group.scores:
-                        found[_Place(group, term.name, sample)] = score.value
-                error = next((score.error for score in scores if score.error), "")
-                if error and term.name in group.scores.keys() - {at.function for at in found}:
-                    raise CallsKeepFailing(f"{term.name} {error}", [term.spec], may_pass=True)
+            for tries in itertools.count(1):
+                if not (failure := await self._add_scores(rewards, group, found)):
+                    break
+                if tries == TRIES:
+                    raise failure
         return found
+
+    async def _add_scores(
+        self, rewards: WeightedRewards, group: _Group, found: dict[_Place, float]
+    ) -> CallsKeepFailing | None:
+        """Return the failure of a function that has no score in `found` yet."""
+        judged = await rewards.judge(group.prompt, group.responses)
+        for term in rewards.of(group.prompt).terms:
+            scores = judged.scores[term.name]
+            for sample, score in enumerate(scores):
+                if score.value is not None and term.name in group.scores:
+                    found[_Place(group, term.name, sample)] = score.value
+            error = next((score.error for score in scores if score.error), "")
+            if error and term.name in group.scores.keys() - {at.function for at in found}:
+                return CallsKeepFailing(f"{term.name} {error}", [term.spec], may_pass=True)
+        return None
 
 
 def _differ(a: float, b: float) -> bool:
