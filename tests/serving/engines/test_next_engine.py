@@ -110,6 +110,7 @@ async def test_a_lack_of_memory_outdates_the_waiting_engines_settings(tmp_path, 
         ahead = await commands.prepare(0, [LocalPlace()], ahead=True)
         assert ahead.envs[0][sglang_gate.FOLDER_ENV] == str(ahead.scratch[""])
         ahead.scratch[""].rmdir()
+        assert commands.use_ahead(0) == (True, "")  # as by a start that then finds the disk full
         if adapts:
             assert commands.adapt(0, Shortage("out of memory"), 0)[0]
         assert commands.use_ahead(0) == (not adapts, "")

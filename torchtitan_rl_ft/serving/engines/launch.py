@@ -246,7 +246,7 @@ class SGLangCommands:
         )
 
     def use_ahead(self, slot: int) -> tuple[bool, str]:
-        fraction, value = self._ahead.pop(slot)
+        fraction, value = self._ahead[slot]
         warning = self._begin(slot, fraction)
         return fraction.value == value, warning
 
