@@ -5,6 +5,7 @@ import os
 import signal
 import subprocess
 import sys
+from dataclasses import replace
 
 import pytest
 from policies import tiny_model, token_of, write_policy
@@ -71,6 +72,18 @@ async def test_a_slot_starts_a_new_engine_if_the_waiting_one_is(tmp_path, model,
         pool.commands.outdated = why == "outdated"
         assert await replace_engine(pool) is not waiting
         assert not waiting.id.alive() and len(pool.seen("exit")) == 1
+
+
+async def test_an_engine_that_never_reaches_its_gate_is_not_taken(tmp_path, model):
+    async with open_pool(tmp_path, model, **WARM) as pool:
+        await pool.publish(0)
+        stuck, slot = await next_engine(pool), pool.service.pool.slots[0]
+        slot._next._settled.clear()
+        slot._shared.rollout = replace(slot._shared.rollout, engine_start_timeout_s=0.01)
+        await slot._next.wait_until_warm()
+        (warning,) = pool.seen("warn", phase="warm")
+        assert "was not warm within" in warning["cause"] and not stuck.id.alive()
+        assert await slot._next.take(2) is None
 
 
 async def test_an_engine_imports_during_a_trainers_turn_and_loads_after_it(tmp_path, model):

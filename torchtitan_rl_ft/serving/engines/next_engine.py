@@ -42,9 +42,15 @@ class NextEngine:
             self._task.add_done_callback(lambda _: settled.set())
 
     async def wait_until_warm(self) -> None:
-        """Also returns if there is none, if it fails, or after the time limit of a start."""
-        if self.exists:
-            await wait_up_to(self._settled.wait(), self._shared.rollout.engine_start_timeout_s)
+        """Also returns if there is none, or if it fails. One that is not warm within the time limit
+        of a start is stuck, and is ended."""
+        if not self.exists:
+            return
+        limit_s = self._shared.rollout.engine_start_timeout_s
+        await wait_up_to(self._settled.wait(), limit_s)
+        if not self._settled.is_set():
+            await self.discard()
+            self._warn(f"was not warm within {limit_s:g} s (engine_start_timeout_s)")
 
     async def take(self, start_number: int) -> EngineProcess | None:
         """Hand over the engine, whose gate opens when it is resumed. Returns None if there is none,
@@ -92,6 +98,9 @@ class NextEngine:
             await wait_if_terminated(process.returncode)
             failure = f"has ended: {how}; log: {process.main.log}"
             await self._end()
+        self._warn(failure)
+
+    def _warn(self, failure: str) -> None:
         cause = f"the engine that was started ahead of time {failure}"
         ev.emit(self._shared.events, ev.Warn, phase="warm", cause=cause, subject=self._name)
 
