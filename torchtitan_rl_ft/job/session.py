@@ -72,6 +72,7 @@ def claim_of(resolved: Resolved, owner: Owner) -> Claim:
         retain_ttl_s(resolved),
         HealthTimes.of(resolved),
         ParkingTimes.of(resolved.sections.recovery),
+        resolved.sections.recovery.warm_engines,
     )
 
 

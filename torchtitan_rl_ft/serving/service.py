@@ -206,6 +206,11 @@ class ServingService:
         )
         self._shared.prober.judge_by(limits)
 
+    async def keep_warm(self, warm: bool) -> None:
+        """Use `recovery.warm_engines` of a job that has attached, whose plan has counted on it."""
+        self._commands.warm = warm
+        await asyncio.gather(*(slot.keep_warm() for slot in self.pool.members))
+
     def _retry_parked(self) -> None:
         self.pool.retry_parked()
         if self.weight_servers is not None:

@@ -86,6 +86,19 @@ async def test_an_engine_that_never_reaches_its_gate_is_not_taken(tmp_path, mode
         assert await slot._next.take(2) is None
 
 
+async def test_kept_engines_have_replacements_only_while_their_job_wants_them(tmp_path, model):
+    async with open_pool(tmp_path, model, **WARM) as pool:
+        await pool.publish(0)
+        first = await next_engine(pool)
+        await pool.service.keep_warm(False)
+        assert not first.id.alive()
+        await replace_engine(pool)
+        assert not pool.service.pool.slots[0]._next.exists
+        await pool.service.keep_warm(True)
+        second = await next_engine(pool, 2)
+        assert await replace_engine(pool) is second and not pool.seen("warn")
+
+
 async def test_an_engine_imports_during_a_trainers_turn_and_loads_after_it(tmp_path, model):
     claim = DeviceClaim(RunFolder(tmp_path), "trainer-0.0")
     claim.acquire()

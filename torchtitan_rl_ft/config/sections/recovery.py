@@ -147,8 +147,7 @@ class RecoverySection:
 
     warm_engines: Annotated[bool, Refused(when("cluster.launcher", "ray"))] = False
     """Start the replacement of each engine ahead of time, up to the loading of its model.
-    job.layout = "auto" turns it on where the memory is free. A kept serving session keeps the
-    value that it began with."""
+    job.layout = "auto" turns it on where the memory is free."""
 
     # Early exit -------------------------------------------------------------------------
     exit_signal_handler: Annotated[bool, _without_saves(False)] = True

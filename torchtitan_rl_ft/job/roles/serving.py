@@ -226,6 +226,7 @@ async def _serve(resolved: Resolved, commands: SGLangCommands, events: EventLog)
             await beats.aclose()  # the new job's supervisor watches its own folder
             await beats.enter_async_context(beating(run.phases, NAME))
             await service.begin_job(claim.owner.attempt, claim.parking)
+            await service.keep_warm(claim.warm_engines)
             run.register(NAME, url)
 
         async def dispose() -> None:

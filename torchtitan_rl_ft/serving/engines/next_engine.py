@@ -56,7 +56,7 @@ class NextEngine:
         """Hand over the engine, whose gate opens when it is resumed. Returns None if there is none,
         or if a lack of memory has changed the slot's settings. Raises OSError."""
         shared, process = self._shared, self._process
-        if process is not None and process.ended is None:
+        if self.exists and process is not None and process.ended is None:
             suits, warning = shared.commands.use_ahead(self._slot)
             if warning:
                 ev.emit(shared.events, ev.Warn, cause=warning, subject=self._name)

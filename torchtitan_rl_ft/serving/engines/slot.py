@@ -106,6 +106,15 @@ class Slot(SupervisedProcess):
         await self._shared.changes.wait_until(lambda: self._incarnation is None, math.inf)
         await self.close()
 
+    async def keep_warm(self) -> None:
+        """Start or end the replacement of an engine that is up, as `recovery.warm_engines` says."""
+        if not (self._is_local and self.engine is not None and self.engine.up.is_set()):
+            return
+        if self._shared.commands.warm:
+            self._next.start(announce=True)
+        else:
+            await self._next.discard()
+
     # Lending --------------------------------------------------------------------------------
 
     def preempt(self, reason: str, limit_s: float) -> None:
@@ -405,11 +414,10 @@ class Slot(SupervisedProcess):
             lambda: engine.version is not None or engine.state is EngineState.STANDBY, math.inf
         )
         self.unpark()
-        if self._is_local and self._shared.commands.warm:
-            self._next.start(announce=True)
         if self.role is EngineRole.QUARANTINED:
             self.assign(EngineRole.STANDBY)
         self._shared.changes.notify()
+        await self.keep_warm()
 
     def _begin(self, process: EngineProcess) -> Engine:
         shared, half = self._shared, self.plan.group.role in ("prefill", "decode")

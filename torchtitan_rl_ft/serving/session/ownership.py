@@ -61,6 +61,7 @@ class Claim:
     retain_ttl_s: float
     health: HealthTimes
     parking: ParkingTimes | None = None
+    warm_engines: bool = False
 
 
 def is_alive(of: HostProcess) -> bool | None:
