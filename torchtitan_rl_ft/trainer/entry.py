@@ -67,13 +67,15 @@ def main() -> int:
     if not sys.argv[1:]:
         _skip_argument_parser()
     sys.argv = [sys.argv[0], "--module", "torchtitan_rl_ft", "--config", "from_run", *sys.argv[1:]]
+    # The launcher of a multi-rank standby never learns its replica id, so it cannot regroup.
+    may_regroup = not standby.is_standby() or os.environ.get("WORLD_SIZE", "1") == "1"
     try:
         standby.wait_for_promotion(standby.IMPORTED)
         torchtitan_cpu.refuse_fallback()  # an in-process restart would not bring CUDA back
         if standby.waits_at(standby.WARM) and not torchtitan_cpu.needed():
             compiling.rehearse(int(os.environ["LOCAL_RANK"]))
         standby.wait_for_promotion(standby.WARM)
-        _train(loopback.process_groups()(torchtitan.train.main))
+        _train(loopback.process_groups()(torchtitan.train.main), may_regroup)
     except (errors.RunNotUp, ModelConfigError, FileNotFoundError) as e:
         print(f"torchtitan: trainer cannot start: {e}", file=sys.stderr)
         return ExitCode.CONFIG if isinstance(e, ModelConfigError) else ExitCode.FAILED
@@ -121,10 +123,9 @@ def _skip_argument_parser() -> None:
     patch(ConfigManager, "parse_args", parse_args)
 
 
-def _train(train: Callable[[], None]) -> None:
+def _train(train: Callable[[], None], may_regroup: bool = True) -> None:
     """Train, with in-process restarts if `recovery.inprocess_restart` is on."""
     from torchtitan_rl_ft.trainer.memory.advice import advising
-    from torchtitan_rl_ft.trainer.process import standby
 
     if RUN_ENV in os.environ:
         run = RunFolder(os.environ[RUN_ENV])
@@ -133,9 +134,7 @@ def _train(train: Callable[[], None]) -> None:
             os.environ.update(run.inputs_env())
         kept_code.use()
         recovery, train = job.sections.recovery, advising(job)(train)
-        # The launcher of a multi-rank standby never learns its replica id, so it cannot regroup.
-        multi_rank_standby = standby.is_standby() and os.environ.get("WORLD_SIZE", "1") != "1"
-        if recovery.inprocess_restart and not multi_rank_standby:
+        if recovery.inprocess_restart and may_regroup:
             from torchtitan_rl_ft.trainer.process import inprocess
 
             inprocess.run_with_restarts(train, run, recovery)
