@@ -116,3 +116,16 @@ def test_a_resume_on_more_gpus_keeps_the_layout(automatic, reproducible):
     store(first := planned(automatic(*keys), 1))
     again = planned(automatic(*keys), 4)
     assert all(again.get(key) == first.get(key) for key in (*KEYS, MICRO_BATCH)) == reproducible
+
+
+def test_a_resume_decides_on_warm_replacements_anew(automatic, monkeypatch):
+    def warmth(job):
+        return job.get("recovery.warm_engines"), job.get("recovery.warm_trainers")
+
+    store(first := planned(automatic(ON), 1))
+    assert warmth(first) == warmth(planned(automatic(ON), 4)) == (True, True)
+    on_ray = planned(automatic(ON, "--cluster.launcher=ray"), 1)
+    assert warmth(on_ray) == (False, False)
+    assert all(on_ray.get(key) == first.get(key) for key in (*KEYS, MICRO_BATCH))
+    monkeypatch.setattr(Start, "host_bytes", 1 << 30)
+    assert warmth(planned(automatic(ON), 1)) == (False, False)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import math
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Container, Iterator, Mapping, Sequence
 from itertools import product
 from typing import Any
 
@@ -28,7 +28,7 @@ from torchtitan_rl_ft.config.resolve import Resolved
 PLACEMENT, ENGINES, ARGUMENTS = "rollout.placement", "rollout.engines", "rollout.engine_args"
 GROUPS, RANKS = "fault_tolerance.replica_groups", "fault_tolerance.ranks_per_group"
 MICRO_BATCH, OFFLOAD = "training.local_batch_size", "rollout.offload"
-WARM_ENGINES, WARM_TRAINERS = "recovery.warm_engines", "recovery.warm_trainers"
+WARM_KEYS = WARM_ENGINES, WARM_TRAINERS = "recovery.warm_engines", "recovery.warm_trainers"
 SIZE_KEYS = (PLACEMENT, ENGINES, GROUPS, RANKS, MICRO_BATCH, CONTEXT_DEGREE)
 KEYS = (PLACEMENT, ENGINES, GROUPS, RANKS, CONTEXT_DEGREE, ARGUMENTS, EXPERT_DEGREE)
 
@@ -107,7 +107,7 @@ def default_layout(job: Resolved) -> Resolved:
         job = assign(job, {"fault_tolerance.enable": True})
     first = {PLACEMENT: "separate", ARGUMENTS: arguments(job, 1)}
     first |= dict.fromkeys((EXPERT_DEGREE, CONTEXT_DEGREE, MICRO_BATCH), 1) | BEFORE_SPEED
-    first |= {WARM_ENGINES: False, WARM_TRAINERS: False}
+    first |= dict.fromkeys(WARM_KEYS, False)
     job = job.with_layout({key: value for key, value in first.items() if is_planned(job, key)})
     plan, rollout = JobPlan.of(job.sections), job.sections.rollout
     ranks = max(1, _fewest_ranks(job) if job.is_free(RANKS) else job.get(RANKS))
@@ -146,12 +146,13 @@ def earlier_job(job: Resolved) -> Resolved | None:
     return None
 
 
-def recorded_layout(job: Resolved) -> Resolved:
-    """The job with the layout that was last chosen in its run folder, if any."""
+def recorded_layout(job: Resolved, but: Container[str] = ()) -> Resolved:
+    """The job with the layout that was last chosen in its run folder, if any, `but` those keys."""
     if (earlier := earlier_job(job)) is None:
         return job
     with contextlib.suppress(ConfigError):
-        return assign(job, {k: earlier.get(k) for k in earlier.origins if is_planned(earlier, k)})
+        planned = (k for k in earlier.origins if is_planned(earlier, k) and k not in but)
+        return assign(job, {k: earlier.get(k) for k in planned})
     return job
 
 

@@ -129,7 +129,7 @@ class Search:
             if (plan := self._place(chosen.plan)) is None:
                 continue
             if self._fits_hosts(chosen.job, plan):
-                return self._warmed(self._fastest(chosen))
+                return self.warmed(self._fastest(chosen))
             placeable.append(chosen)
         if placeable:
             return self._fastest(placeable[0])
@@ -264,7 +264,8 @@ class Search:
             return chosen.job
         return speed.fastest(chosen.job, engines_may_stay=OFFLOAD not in self.fixed)
 
-    def _warmed(self, job: Resolved) -> Resolved:
+    def warmed(self, job: Resolved) -> Resolved:
+        """`job`, which has its layout, with the warm replacements for which it has room."""
         if job.sections.cluster.on_ray or not (self.model and self.gpu_bytes):
             return job
 

@@ -9,6 +9,7 @@ from torchtitan_rl_ft.base.host.gpus import visible_gpus
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.planning.job_plan import Host
 from torchtitan_rl_ft.config.planning.layout.choices import (
+    WARM_KEYS,
     default_layout,
     is_automatic,
     keeps_layout,
@@ -39,6 +40,7 @@ def layout(start: Start) -> Iterator[Finding]:
         return
     job = start.job = default_layout(start.job)
     cluster, gpus = job.sections.cluster, visible_gpus()
+    host = Host("", len(gpus), True, gpus, start.host_bytes)
     if start.command is Command.ROLE:  # it does not see the GPUs of the other roles
         if any(role.alive() for role in job.run_folder.roles()):
             start.job = recorded_layout(job)
@@ -48,16 +50,19 @@ def layout(start: Start) -> Iterator[Finding]:
             yield from _give_up_session(start)
         yield _default_layout(start, "the CPU")
     elif keeps_layout(job):  # later checks refuse it like a manual layout if it does not fit
-        start.job = recorded_layout(job)
+        start.job = recorded_layout(job, but=WARM_KEYS)  # they change no result
         if not cluster.on_ray and not Session(job).has_same_gpus():
             yield from _give_up_session(start)
+        fits_host = not cluster.on_ray and start.plan.devices_needed <= len(gpus)
+        if fits_host and not checks.all_problems(start.for_rules):
+            planner = start.with_images(Planner.of(job, quick=start.quick))
+            start.job = planner.search(job, [host]).warmed(start.job)
         yield fact(summary(start.job, "a reproducible run, which keeps its layout"))
     elif cluster.on_ray and cluster.autoscale:
         yield _default_layout(start, "a cluster that grows to the job's size")
     elif not checks.all_problems(start.for_rules):  # else the check of the keys reports them
         start.planner = start.with_images(Planner.of(job, quick=start.quick))
         if not cluster.on_ray:
-            host = Host("", len(gpus), True, gpus, start.host_bytes)
             yield from _layout_on_host(start, start.planner, host)
 
 
