@@ -10,6 +10,7 @@ from pretrained import require_smollm2
 
 from benchmarks import ROOT
 from benchmarks.gpu_faults import figures, recovery
+from torchtitan_rl_ft.base.events.log import Kind, read_events
 
 
 def test_work_from_before_the_fault_takes_no_time_and_an_unmarked_part_joins_the_next():
@@ -73,4 +74,8 @@ def test_real_warm_replacements_meet_both_kills_on_a_cpu(tmp_path):
         assert sum(part["parts_s"].values()) == pytest.approx(part["added_s"], abs=0.01)
         log = folder / f"tiny/faults/run/logs/{role}-0/attempt_2.log"
         assert log.resolve().parent.name == warm
-    assert parts["tiny/kill-engine"]["parts_s"]["imports"] == 0
+    # Of that part, a warm engine leaves only the end of the old one.
+    events = read_events(folder / "tiny/faults/run/events.jsonl")
+    last_s = {e.kind: e.wall_s for e in events if e.data.get("subject") == "engine-0"}
+    ending_s = last_s[Kind.SPAWN] - last_s[Kind.EXIT]
+    assert parts["tiny/kill-engine"]["parts_s"]["imports"] == pytest.approx(ending_s, abs=0.002)
