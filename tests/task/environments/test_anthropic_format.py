@@ -124,9 +124,10 @@ def test_a_stop_sequence_is_named(messaging):
 
 
 def test_thinking_becomes_an_argument_of_the_template(messaging):
-    env = messaging(lambda create: create(messages=[ASK], thinking={"type": "disabled"}))
+    body = {"thinking": {"type": "disabled"}, "extra_body": {"chat_template_kwargs": {"tone": 1}}}
+    env = messaging(lambda create: create(messages=[ASK], **body))
     env.reset(ROW, 0)
-    assert env.ask.arguments == {"enable_thinking": False}
+    assert env.ask.arguments == {"enable_thinking": False, "tone": 1}
 
 
 def test_a_limit_has_anthropics_reason_and_wording(messaging):

@@ -39,7 +39,8 @@ def as_chat(body: Json) -> Json:
     if form := output.pop("format", None):
         chat["response_format"] = {"type": form["type"], "json_schema": form}
     if thinking := dict(body.get("thinking") or {}):
-        chat["chat_template_kwargs"] = {"enable_thinking": thinking.pop("type") != "disabled"}
+        switch = {"enable_thinking": thinking.pop("type") != "disabled"}
+        chat["chat_template_kwargs"] = switch | (body.get("chat_template_kwargs") or {})
         thinking.pop("display", None)  # a client needs the text to send it back
     return output | thinking | chat
 
