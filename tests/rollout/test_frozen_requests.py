@@ -1,6 +1,5 @@
 """An agent's requests for a frozen group and for token counts, with real workers and a journal."""
 
-import asyncio
 import json
 import os
 import signal
@@ -18,6 +17,7 @@ from torchtitan_rl_ft.journal.samples import Sample
 from torchtitan_rl_ft.rollout.serving_client import ServingUnavailable
 from torchtitan_rl_ft.task.data.codec import Codec
 from torchtitan_rl_ft.task.environments import names
+from torchtitan_rl_ft.task.plugins import time_limit
 
 GROUPS = """
 [[rollout.groups]]
@@ -127,7 +127,7 @@ def play(base_url, api_key, messages):
     assert await rewards_of(job) == [1, 1, 1]
 
 
-async def test_an_outage_of_the_group_outlasts_the_limits_of_a_call(tmp_path):
+async def test_an_outage_of_the_group_pauses_the_limit_of_a_call(tmp_path, monkeypatch):
     source = """
 def play(base_url, api_key, messages):
     try:
@@ -136,14 +136,22 @@ def play(base_url, api_key, messages):
     except urllib.error.HTTPError:  # at the limit on turns
         return len(chat(base_url, api_key, messages, model="customer")["content"])
 """
-    job = served_job(tmp_path, source, environment__timeout_s=2, environment__max_turns=1)
+    pauses, stall_limit = set(), time_limit.stall_limit
+
+    def watched_limit(limit_s, progress, paused):
+        pauses.add(paused)
+        return stall_limit(limit_s, progress, paused)
+
+    monkeypatch.setattr(time_limit, "stall_limit", watched_limit)
+    job = served_job(tmp_path, source, environment__max_turns=1)
     job.frozen.is_away = True
     async with job.running() as host:
         await until(lambda: job.frozen.refused >= 3, timeout_s=30)
-        await asyncio.sleep(3)
+        await until(lambda: sum(paused() for paused in pauses) >= 3, timeout_s=30)
         job.frozen.is_away = False
         batch = await host.batch(30)
     assert batch.arrays["rewards"].tolist() == [len("complaint 01")] * 3 and not job.warnings
+    assert not any(paused() for paused in pauses)
 
 
 @pytest.mark.parametrize(
