@@ -154,14 +154,36 @@ def play(base_url, api_key, messages):
     assert not any(paused() for paused in pauses)
 
 
+def job_file(folder, source):
+    served_job(folder, source)
+    (folder / "rows.jsonl").write_text('{"prompt": "Hi"}\n' * 50)
+    keys = 'model.hf_assets_path = "model"\ndata.path = "rows.jsonl"\nrl.eval_prompts = 0\n'
+    (folder / "job.toml").write_text(f'{keys}environment.agent = "agent.py:play"\n{GROUPS}')
+    return str(folder / "job.toml")
+
+
+@pytest.mark.parametrize(
+    ("command", "turns"),
+    [(["check"], 0), (["preview"], 0), (["preview", "--response", "Sorry"], 1)],
+)
+def test_an_agent_is_not_blamed_for_parsing_the_stand_in(tmp_path, capsys, command, turns):
+    source = f"""
+def play(base_url, api_key, messages):
+    for _ in range({turns}):
+        chat(base_url, api_key, messages)
+    return float(chat(base_url, api_key, [user("Grade")], model="customer")["content"])
+"""
+    assert cli.main([*command, job_file(tmp_path, source)]) == 0
+    shown = " ".join("".join(capsys.readouterr()).split())
+    assert shown.count("the agent was not checked to its end") == 1
+    assert "could not convert string to float" in shown
+
+
 @pytest.mark.parametrize(
     ("model", "code", "text"),
     [("customer", 0, "(the reply of customer)"), ("custmer", 2, "one of 'policy', 'customer'")],
 )
 def test_preview_has_a_stand_in_and_refuses_a_misspelled_group(tmp_path, capsys, model, code, text):
-    served_job(tmp_path, CONVERSATION.replace("customer", model))
-    (tmp_path / "rows.jsonl").write_text('{"prompt": "Hi"}\n')
-    keys = 'model.hf_assets_path = "model"\ndata.path = "rows.jsonl"\nrl.eval_prompts = 0\n'
-    (tmp_path / "job.toml").write_text(f'{keys}environment.agent = "agent.py:play"\n{GROUPS}')
-    assert cli.main(["preview", str(tmp_path / "job.toml"), "--response", "Sorry"]) == code
+    file = job_file(tmp_path, CONVERSATION.replace("customer", model))
+    assert cli.main(["preview", file, "--response", "Sorry"]) == code
     assert text in " ".join("".join(capsys.readouterr()).split())

@@ -70,7 +70,7 @@ def _score_rows(found: dict[str, Any]) -> dict[str, str]:
     rows = {"tools": describe_tools(found)} if "tools" in found else {}
     if "turns" in found:
         rows.update(preview_episode.episode_rows(found))
-    if "reward" in found:
+    if "rewards" in found:
         terms = [
             f"{name} ({term['convention']} form): "
             f"{describe_reward(term['reward'])} x {term['weight']:g}"

@@ -123,7 +123,7 @@ def check_inputs(resolved: Resolved, warn: Warn) -> str:
         if not plays:
             found = _with_scores(inputs, found, _reference, warn)
     for each in found.get("sets", [found]):
-        if each.get("error"):
+        if each.get("error") and each["outcome"] != "failed":  # which has had its warning
             warn(printable(each["error"]))
 
     def scored(name: str, facts: dict[str, Any], reset: str = "") -> str:
@@ -248,12 +248,15 @@ async def _episodes(
             with naming_set(name):
                 episode = await preview_episode.play(view, environment, replies)
             repeats = replays and replies and environment.pool.recovery == "replay"
+            if (end := episode.state.end) and end.outcome == "failed":
+                repeats = False
+                warn(printable(preview_episode.UNCHECKED + end.error))
             played[name] = episode, await preview_episode.replay(episode, warn) if repeats else None
     starts = {name: start for name, (each, _) in played.items() if (start := each.state.start)}
     found = _facts(replace(inputs, starts=starts), warn)
     by_set: dict[str, dict[str, Any]] = {name: {} for name in inputs.by_set}
-    for name, start in starts.items():
-        by_set[name]["tools"] = start.tools
+    for name in played:
+        by_set[name]["tools"] = starts[name].tools if name in starts else []
     if any(map(replies_of, inputs.by_set.values())):
         async with inputs.rewards(inputs.resolved, warn, environments.rewards) as rewards:
             for name, view in inputs.by_set.items():

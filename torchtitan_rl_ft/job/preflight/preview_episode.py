@@ -26,6 +26,11 @@ from torchtitan_rl_ft.task.plugins.protocols import describe_prompt
 CLOCK_TICK_S = 1.0
 """A replay starts this much later, so that a time in whole seconds differs as it would in a job."""
 
+UNCHECKED = (
+    "the agent was not checked to its end, because a frozen group answers only in a running job. "
+    "It failed after a stand-in for the reply: "
+)
+
 _OUTCOMES = {
     "unfinished": "scored as it stands; add a --response to go on",
     "max_turns": "it reached environment.max_turns",
@@ -36,7 +41,8 @@ _OUTCOMES = {
 async def play(
     inputs: Inputs, environment: JobEnvironment, replies: Sequence[str]
 ) -> EnvironmentEpisode:
-    """On the first row. Without replies, the episode is only reset. Raises ConfigError."""
+    """On the first row. Without replies, the episode is only reset. Raises ConfigError if it fails,
+    unless it has got a stand-in for a frozen group's reply."""
     try:
         return await _play(inputs, environment, replies, [])
     except GroupDropped:  # the caller reports the prompt's length
@@ -67,7 +73,8 @@ async def _play(
             episode.add_reply(Sample(ids, [0.0] * len(ids), [0] * len(ids), reason))
     finally:
         episode.close()
-    if (played := episode.transcript) and played.outcome == "failed":
+    # An agent that parses a frozen group's reply cannot be blamed for failing on the stand-in.
+    if (played := episode.transcript) and played.outcome == "failed" and not state.frozen_replies:
         detail = f", with the columns {listed(list(prompt.columns))}" if prompt.columns else ""
         if played.turns:
             detail = f", after the reply {excerpt(replies[played.turns - 1])}"
