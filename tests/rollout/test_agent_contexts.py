@@ -83,6 +83,14 @@ def transcripts(job):
     return lines(RunFolder(job.folder).transcripts)
 
 
+async def first_transcript(job):
+    """Run the job until a group has ended, even if that gives no batch."""
+    path = RunFolder(job.folder).transcripts
+    async with job.running():
+        await until(lambda: path.exists() and path.read_text(), 60)
+    return transcripts(job)[0]
+
+
 def texts(job, sequences):
     return sorted({job.codec.tokenizer.decode(ids, skip_special_tokens=False) for ids in sequences})
 
@@ -217,17 +225,19 @@ async def test_an_agent_shortens_requests_that_are_too_long_also_in_a_replay(tmp
 )
 async def test_a_full_context_gives_only_the_users_reward(tmp_path, name, keys, reward, refused):
     job = job_of(tmp_path, name, **keys)
-    async with job.running():
-        await until(
-            lambda: (path := RunFolder(tmp_path).transcripts).exists() and path.read_text(), 60
-        )
-    line = transcripts(job)[0]
+    line = await first_transcript(job)
     assert (line["outcome"], line["reward"], line["refused_requests"]) == (
         "length",
         reward,
         refused,
     )
     assert any("environment.error_reward" in text for text in job.warnings) == (name == "raises")
+
+
+async def test_a_failure_gets_the_error_reward_when_its_replay_has_other_conversations(tmp_path):
+    job = job_of(tmp_path, "strays", environment__error_reward=-1)
+    line = await first_transcript(job)
+    assert (line["outcome"], line["reward"], line["restarts"]) == ("error", -1, 0)
 
 
 async def test_a_first_request_that_stays_too_long_drops_its_group(tmp_path):

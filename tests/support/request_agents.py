@@ -33,6 +33,7 @@ def play(base_url, api_key, row, seed, folder, name):
             log.write(json.dumps({"request": json.loads(body), **answer}) + "\n")
         return answer["choices"][0]
 
+    ask.folder = Path(folder)
     return globals()[name](ask, random.Random(seed))
 
 
@@ -130,3 +131,14 @@ def starts_anew(ask, rng):
     while ask([user(str(count))])["message"]["content"]:
         count += 1
     return count
+
+
+def strays(ask, rng):
+    """Always fails after three replies. Only its first attempt keeps to one conversation."""
+    history = [user("Go.")]
+    for turn in range(3):
+        if turn == 1 and (ask.folder / "failed").exists():
+            history = [user("Anew.")]
+        history += [ask(history)["message"], user("More.")]
+    (ask.folder / "failed").touch()
+    raise KeyError("answer")

@@ -86,7 +86,9 @@ def _observe(state: EpisodeState, number: int, step: Step) -> Observation:
     refuses = bool(state.serves and step.ask and not ask.corrects and number < state.max_turns)
     if ask.opens:
         return _opening(state, found, step.messages, refuses)
-    turn = next(turn for turn in reversed(turns) if turn.ask.row == ask.row)
+    turn = next((turn for turn in reversed(turns) if turn.ask.row == ask.row), None)
+    if turn is None:  # a repeated agent has strayed into a conversation that the journal lacks
+        return found
     limit, before = state.conversations[ask.row].limit, turn.total_tokens
     if ask.echo and not state.is_opaque:
         return _continuation(state, found, step.messages, turn, refuses)
