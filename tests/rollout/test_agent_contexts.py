@@ -221,6 +221,7 @@ async def test_an_agent_shortens_requests_that_are_too_long_also_in_a_replay(tmp
         ("insists", {}, 0.25, MAX_FUTILE_REQUESTS + 1),
         ("raises", {}, None, 1),
         ("raises", {"environment__error_reward": -1}, -1, 1),
+        ("raises_later", {"environment__error_reward": -1}, -1, 1),
     ],
 )
 async def test_a_full_context_gives_only_the_users_reward(tmp_path, name, keys, reward, refused):
@@ -231,7 +232,7 @@ async def test_a_full_context_gives_only_the_users_reward(tmp_path, name, keys, 
         reward,
         refused,
     )
-    assert any("environment.error_reward" in text for text in job.warnings) == (name == "raises")
+    assert any("environment.error_reward" in text for text in job.warnings) == ("raises" in name)
 
 
 async def test_a_failure_gets_the_error_reward_when_its_replay_has_other_conversations(tmp_path):

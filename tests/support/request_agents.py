@@ -26,7 +26,7 @@ def play(base_url, api_key, row, seed, folder, name):
         try:
             answer = json.load(urllib.request.urlopen(request))
         except urllib.error.HTTPError as e:
-            if name == "raises":
+            if name.startswith("raises"):
                 raise
             answer = {"choices": [json.load(e)["error"]]}
         with open(Path(folder, "requests"), "a") as log:
@@ -111,6 +111,15 @@ def gives_up(ask, rng):
 
 
 raises = gives_up
+
+
+def raises_later(ask, rng):
+    """Like a pool of threads, which raises one request's error when all are answered."""
+    ask([user("Go.")])
+    try:
+        ask([user("y" * 2000)])
+    finally:
+        ask([user("Another.")])
 
 
 def insists(ask, rng):

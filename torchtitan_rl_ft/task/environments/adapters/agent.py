@@ -191,13 +191,17 @@ class AgentEnvironment(Asking):
     ) -> tuple[list[Message], None, bool]:
         """Answer the conversation's request, and return the result of `step`."""
         run.exchanges.answer(conversation.last, answer)
-        at_limit = isinstance(answer, ContextFull) or answer.finish_reason == "length"
-        exchange = self._next(run, at_limit=at_limit)
+        refuses = isinstance(answer, ContextFull)
+        cuts = isinstance(answer, Answer) and answer.finish_reason == "length"
+        run.was_refused |= refuses
+        run.was_cut |= cuts
+        exchange = self._next(run, at_limit=refuses or cuts)
         return (self._place(run, exchange), None, False) if exchange else ([], None, True)
 
     def _next(self, run: _Run, *, at_limit: bool = False) -> Exchange | None:
         """The request to answer. None if the agent has ended. Raises if it has failed, unless it
-        has just met a limit: `get_reward` judges that."""
+        has just met a limit, or has raised the error of an earlier one: `get_reward` judges that.
+        """
         if self.cue.expected and self._follows_journal:
             digest, _, took_s = self.cue.expected.partition(" ")  # END matches no request
             timeout_s = min(REPLAY_S + 2 * float(took_s or 0), self.timeout_s / 2)
@@ -206,7 +210,7 @@ class AgentEnvironment(Asking):
             self._follows_journal = False
         if exchange := run.exchanges.next(self.mask):
             return exchange
-        return None if at_limit else run.check()
+        return None if at_limit or run.raised_limit() else run.check()
 
     def _place(self, run: _Run, exchange: Exchange) -> list[Message]:
         """Make `exchange` the last one of its conversation. Returns the messages that are new
@@ -279,7 +283,15 @@ def _reward(result: Any) -> Any:
 def _reports_limit(error: BaseException) -> bool:
     """Whether a client raises this because of how the endpoint ends an episode at a limit: with an
     empty reply, which OpenAI's `parse` refuses, and then with the status 400."""
-    return type(error).__name__ == "LengthFinishReasonError" or any(
+    return _reports_cut(error) or _reports_refusal(error)
+
+
+def _reports_cut(error: BaseException) -> bool:
+    return type(error).__name__ == "LengthFinishReasonError"
+
+
+def _reports_refusal(error: BaseException) -> bool:
+    return any(
         getattr(owner, name, None) == 400
         for owner in (error, getattr(error, "response", None))
         for name in ("status_code", "status")
@@ -295,7 +307,17 @@ class _Run:
         self.reward: Any = None
         self.error: BaseException | None = None
         self.ended = threading.Event()
+        self.was_refused = self.was_cut = False
+        """Whether one of its requests was too long, and whether one of its replies was cut."""
         self._task: asyncio.Future[Any] | None = None
+
+    def raised_limit(self) -> bool:
+        """Whether the agent has ended with its client's error for such a limit. A pool of threads
+        raises that only after its other requests have been answered."""
+        return any(
+            (self.was_refused and _reports_refusal(each)) or (self.was_cut and _reports_cut(each))
+            for each in (wrapped(self.error) if self.error else ())
+        )
 
     def check(self, *, at_limit: bool = False) -> None:
         """Raise the error with which the agent has ended, if any. At a limit, the endpoint's
