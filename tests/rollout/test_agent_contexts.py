@@ -214,6 +214,18 @@ async def test_an_agent_shortens_requests_that_are_too_long_also_in_a_replay(tmp
         assert line["refused_requests"] == len(errors) / 4 > MAX_FUTILE_REQUESTS + 2
 
 
+async def test_invented_call_ids_beside_ignored_text_are_no_difference(tmp_path):
+    job = job_of(tmp_path, "invents_ids", lambda *_: call_text("find"))
+    job.keys["environment__replay_ignore"] = r"at \d+"
+    job.model.stalls = lambda request, _: "</tool_response>" in texts(job, [request.input_ids])[0]
+    async with job.running():
+        await until(lambda: sum(job.model.stalls(r, 0) for r in job.model.requests) == 2, 60)
+    job.model.stalls = lambda request, _: False
+    await job.batch()
+    assert [(line["recoveries"], line["restarts"]) for line in transcripts(job)] == [(1, 0)] * 2
+    assert len(job.model.seen) == 4
+
+
 @pytest.mark.parametrize(
     ("name", "keys", "reward", "refused"),
     [

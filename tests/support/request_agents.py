@@ -2,6 +2,7 @@
 
 import json
 import random
+import time
 import urllib.error
 import urllib.request
 from pathlib import Path
@@ -151,3 +152,12 @@ def strays(ask, rng):
         history += [ask(history)["message"], user("More.")]
     (ask.folder / "failed").touch()
     raise KeyError("answer")
+
+
+def invents_ids(ask, rng):
+    history = [user("Go.")]
+    history.append(ask(history, tools=TOOLS)["message"])
+    own = history[-1]["tool_calls"][0]["id"] = str(time.time_ns())
+    history.append({"role": "tool", "tool_call_id": own, "content": f"at {own}"})
+    ask(history, tools=TOOLS)
+    return 1

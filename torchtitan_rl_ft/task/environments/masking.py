@@ -57,12 +57,21 @@ class Mask:
         for n, message in enumerate(messages, 1):
             yield f"the role of message {n}", message["role"]
             yield f"message {n} ({message['role']})", self._text(message.get("content") or "")
-            for key in ("name", "reasoning_content", "tool_calls"):
+            for key in ("name", "reasoning_content"):
                 yield f"the {key} of message {n}", self._text(message.get(key) or "")
+            calls = _without_ids(message.get("tool_calls") or "")
+            yield f"the tool_calls of message {n}", self._text(calls)
 
     def _text(self, value: Any) -> str:
         value = self(value)
         return value if isinstance(value, str) else json.dumps(value, sort_keys=True)
+
+
+def _without_ids(calls: Any) -> Any:
+    """An agent may invent other ids for its calls in each replay."""
+    if isinstance(calls, list):
+        return list(map(_without_ids, calls))
+    return {k: v for k, v in calls.items() if k != "id"} if isinstance(calls, dict) else calls
 
 
 def _change(what: str, old: str, new: str) -> str:
