@@ -98,7 +98,7 @@ class EnvironmentSection:
     """A regular expression, or a list of them, for text that may differ when an episode is
     repeated, such as a timestamp. The episode keeps the text that the model saw first."""
 
-    keep_thinking: Annotated[bool, SHAPES_SAMPLES] = False
+    keep_thinking: Annotated[bool, SHAPES_SAMPLES, SHAPES_SCORES] = False
     """Show the model its earlier replies to an agent as it sampled them, with thinking that the
     agent or the chat template drops. Training needs fewer tokens, but the model then sees another
     context than a server gives it."""
