@@ -19,6 +19,8 @@ MARGIN = 1.125
 HURRY_S = 2.0
 POLL_S = 0.05
 
+_IN_STEP = finding.STEPPING, finding.ORPHAN
+
 
 async def end_workers(
     run: Path,
@@ -30,7 +32,9 @@ async def end_workers(
     """End the workers that have one of `names`. Return a warning if any had to be killed."""
     left = await asyncio.to_thread(finding.of_job, run, names)
     for worker in left:
-        process.kill(worker, END_SIGNAL)
+        # One that is in a step may not have renamed itself yet. Unless it does, it ends unasked.
+        if finding.ORPHAN in names or finding.name_of(worker.pid) not in _IN_STEP:
+            process.kill(worker, END_SIGNAL)
     deadline_s = began_mono_s + MARGIN * user_cleanup_s(cleanup_timeout_s)
     while left := [p for p in left if process.can_run(p) and finding.name_of(p.pid) in names]:
         if time.monotonic() >= deadline_s:

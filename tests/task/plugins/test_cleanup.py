@@ -5,6 +5,8 @@ import json
 import os
 import signal
 import sys
+import time
+from pathlib import Path
 
 import pytest
 from environment_pools import ROW, call, opened, reply, started
@@ -320,3 +322,14 @@ async def test_workers_clean_up_after_their_role_is_killed(tmp_path):
     (stubborn,) = finding.of_job(run, finding.ALL)
     assert f"killed env-episode {stubborn.pid} " in await end_workers(run, finding.ALL, 0.1, 0.0)
     await process.wait_exit(stubborn)
+
+
+@pytest.mark.parametrize(("names", "told"), [(finding.OF_ROLLOUT, False), (finding.ALL, True)])
+async def test_a_step_for_the_next_rollout_is_spared_before_it_says_so(monkeypatch, names, told):
+    worker, signals = ProcessId.of(os.getpid()), []
+    shown = [finding.STEPPING, finding.ORPHAN]
+    monkeypatch.setattr(finding, "of_job", lambda run, names: [worker])
+    monkeypatch.setattr(finding, "name_of", lambda pid: shown.pop(0) if shown else "")
+    monkeypatch.setattr(process, "kill", lambda worker, signum: signals.append(signum))
+    assert await end_workers(Path("run"), names, 60, time.monotonic()) == ""
+    assert bool(signals) == told
