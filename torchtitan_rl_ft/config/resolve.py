@@ -433,7 +433,7 @@ class _Draft:
         tables = self.get("data.sets")
         if "rl.reward" in rules:
             of_tools = defaults_in([Case.DATA])["rl.reward"].value
-            set_values.put_default_rewards(tables, [] if self.get("rl.teacher") else of_tools)
+            set_values.put_default_rewards(tables, "" if self.get("rl.teacher") else of_tools)
         for path, tokens in set_values.largest_limits(tables).items():
             if tokens > self.token_limits(constant).get(path, self.get(path)):
                 if rules.pop(path, None) is None:

@@ -15,6 +15,7 @@ from torchtitan_rl_ft.config.loading.command_line import Override
 from torchtitan_rl_ft.config.planning.engine_sharding import SHARDING_OPTIONS
 from torchtitan_rl_ft.config.planning.placement import DEVICE_OPTIONS
 from torchtitan_rl_ft.config.resolve import Resolved, resolve_overrides
+from torchtitan_rl_ft.config.sections.data import CODE_KEYS, ENVIRONMENT_KEYS, LIMIT_KEYS
 from torchtitan_rl_ft.models.files import has_weights
 from torchtitan_rl_ft.task.plugins.protocols import Prompt, Response
 
@@ -60,6 +61,7 @@ def evaluating(job: Resolved, folder: Path, typed: Collection[str], *, held_out:
             values[section][key], origins[path] = job.get(path), origin
         elif path in typed and not _READ_BEFORE.match(path):
             say(f"warning: {job.where(path)} has no effect on an evaluation")
+    _warn_of_own_values(job, typed)
     task = Resolved(values, origins)
     chosen = _own_values(task) | _engines(job, typed)
     if job.sections.rl.teacher and not job.sections.rl.reward:
@@ -76,6 +78,20 @@ def evaluating(job: Resolved, folder: Path, typed: Collection[str], *, held_out:
         if path == _SAMPLES or not (path in typed and task.given(path)):
             task = task.with_choice(path, value, "for an evaluation")
     return task.with_overrides([])  # derives the automatic values
+
+
+def _warn_of_own_values(job: Resolved, typed: Collection[str]) -> None:
+    """A run's tables also hold the reward and the limits that its job has filled in."""
+    for table in job.sections.data.sets:
+        keys = {*table.own(ENVIRONMENT_KEYS)}
+        if table.own(CODE_KEYS):
+            keys |= {*CODE_KEYS, "options"}
+        own = {f"environment.{key}" for key in keys}
+        own |= {f"rollout.{key}" for key in table.own(LIMIT_KEYS)}
+        if table.reward != "":
+            own.add("rl.reward")
+        for path in sorted(own.intersection(typed)):
+            say(f"warning: {path} has no effect on the data set {table.name}, which has its own")
 
 
 def _own_values(task: Resolved) -> dict[str, Any]:
