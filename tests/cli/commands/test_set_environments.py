@@ -2,6 +2,7 @@
 
 import json
 import sys
+from itertools import starmap
 from pathlib import Path
 
 import pytest
@@ -13,6 +14,9 @@ from support.tool_models import call_text, save_tool_model
 
 from torchtitan_rl_ft import cli
 from torchtitan_rl_ft.cli.api.overrides import Overrides
+from torchtitan_rl_ft.cli.commands.evaluate.job import evaluating
+from torchtitan_rl_ft.config.derived.set_rewards import set_rewards
+from torchtitan_rl_ft.config.loading.command_line import Override
 from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.job import user_code
 from torchtitan_rl_ft.job.experiment import Experiment
@@ -27,6 +31,10 @@ class Paid:
     def reset(self, **_): pass
     def get_reward(self): return self.pay
 def one(prompt, response): return 1.0
+async def slime(args, sample): return args.rollout_max_response_len
+class Swift:
+    def __init__(self, args): self.limit = args.max_completion_length
+    def __call__(self, completions, **_): return [self.limit] * len(completions)
 """
 MATH = 'name = "math", path = "math.jsonl"'
 PAID = 'name = "paid", path = "other.jsonl", factory = "r.py:Paid"'
@@ -83,6 +91,32 @@ def test_the_job_is_planned_for_the_largest_limit_and_other_sets_keep_theirs():
     config = resolved.sections
     limits = [config.of_set(name).rollout.max_response_tokens for name in ("math", "paid", "")]
     assert limits == [30, 90, 90] and checks.check(resolved).problems == []
+
+
+@pytest.mark.parametrize("reward", ["slime", "Swift?convention=swift"])
+def test_a_reward_is_told_the_limit_of_the_prompts_set(command, reward):
+    long = 'name = "long", path = "other.jsonl", max_response_tokens = 90'
+    job(MATH, long, more=f'rollout.max_response_tokens = 30\nrl.reward = "r.py:{reward}"')
+    code, out, err = command("preview", "--json", "--response", "1", "--rl.check_reward=false")
+    assert code == 0, err
+    assert [each["reward"] for each in json.loads(out)["sets"]] == [30, 90]
+
+
+def test_an_evaluation_names_the_sets_that_keep_their_own_value(tmp_path, capfd):
+    typed = {"rl.reward": "r.py:one", "environment.max_turns": 3, "rl.seed": 1}
+    run = job(MATH, f"{PAID}, max_turns = 2").with_overrides([*starmap(Override, typed.items())])
+    evaluating(run, tmp_path / "out", typed, held_out=True)
+    said = capfd.readouterr().err.splitlines()
+    assert [line.count("the data set paid") for line in said] == [1, 1]
+    assert "rl.reward" in "".join(said) and "environment.max_turns" in "".join(said)
+
+
+def test_a_set_with_tools_and_only_a_teacher_can_be_evaluated(tmp_path):
+    teacher = 'rl.teacher = "t"\nrollout.groups = [{name = "t", role = "frozen", model = "model"}]'
+    run = job(MATH, TOOLS, more=teacher)
+    assert set_rewards(run.sections)["tools"].specs == []
+    found = set_rewards(evaluating(run, tmp_path / "out", (), held_out=True).sections)
+    assert found["tools"] == found["math"] and found["tools"].specs
 
 
 def test_a_prompt_must_fit_the_limit_of_its_set(command):

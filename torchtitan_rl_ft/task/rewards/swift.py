@@ -11,6 +11,9 @@ from torchtitan_rl_ft.config.derived.plugin_spec import PluginSpec
 from torchtitan_rl_ft.task.plugins.load_errors import load_error
 from torchtitan_rl_ft.task.plugins.protocols import PluginContext
 
+LIMIT = "rollout_max_response_len"
+"""The setting that a class gets as `max_completion_length`."""
+
 
 def derives_from_orm(reward: Any) -> bool:
     """True if the reward's class derives from one of ms-swift's."""
@@ -54,7 +57,7 @@ def construct(
         **vars(context),
         "options": PluginSpec.parse(spec).options,
         "model": str(context.model_path),
-        "max_completion_length": job.get("rollout_max_response_len"),
+        "max_completion_length": job.get(LIMIT),
         "num_generations": job.get("n_samples_per_prompt"),
         **options,
     }

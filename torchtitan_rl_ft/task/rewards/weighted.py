@@ -276,14 +276,22 @@ def _pools(
 
 def _slime_args(resolved: Resolved, context: PluginContext) -> dict[str, Any]:
     """Return the job's settings under slime's names, for rewards that take slime's `args`."""
-    rl, rollout = resolved.sections.rl, resolved.sections.rollout
+    config = resolved.sections
+    rl, rollout = config.rl, config.rollout
+    sets: dict[str, dict[str, dict[str, int]]] = {}
+    for name, reward in set_rewards(config).items():
+        own = config.of_set(name).rollout
+        for spec in reward.specs:
+            sets.setdefault(spec, {})[name] = {
+                "rollout_max_prompt_len": own.max_prompt_tokens,
+                "rollout_max_response_len": own.max_response_tokens,
+            }
     return {
         "hf_checkpoint": str(context.model_path),
         "n_samples_per_prompt": rl.samples_per_prompt,
         "num_rollout": resolved.get("training.steps"),
         "rollout_batch_size": rl.groups_per_step,
-        "rollout_max_prompt_len": rollout.max_prompt_tokens,
-        "rollout_max_response_len": rollout.max_response_tokens,
         "rollout_temperature": rollout.temperature,
         "seed": rl.seed,
+        "sets": sets,
     }

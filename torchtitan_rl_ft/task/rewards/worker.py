@@ -59,7 +59,8 @@ class RewardWorker:
         spec: The function's entry in `rl.reward`.
         seed: The value of `rl.seed`, for the constructor of a reward class.
         model_path: The folder of the initial model, for the constructor of a reward class.
-        args: The job's settings under slime's names.
+        args: The job's settings under slime's names. `args["sets"][spec]` has the token limits of
+            each set that uses the function.
         images: Puts the images into the prompts. An environment's rewards get the rows unchanged.
 
     Raises:
@@ -76,7 +77,10 @@ class RewardWorker:
     ) -> None:
         # The loop must exist before the import, because the user's clients may bind to it.
         event_loop()
-        self._args, self._images = args, images
+        args, self._images = dict(args), images
+        sets = args.pop("sets", {}).get(spec) or {"": {}}
+        self._args = {name: args | own for name, own in sets.items()}
+        self._by_limit: dict[int | None, Any] = {}  # ms-swift's classes keep the response limit
         self.function: Any = loading.find("rl.reward", spec)
         self._options = own_options(spec)
         is_partial = isinstance(self.function, functools.partial)
@@ -85,7 +89,11 @@ class RewardWorker:
         if self.is_constructed:
             context = _context(seed, model_path)
             if is_for_swift(self.function, spec):
-                self.function = swift.construct(self.function, spec, self._options, context, args)
+                self._by_limit = {
+                    limit: swift.construct(self.function, spec, self._options, context, own)
+                    for limit, own in {a.get(swift.LIMIT): a for a in self._args.values()}.items()
+                }
+                self.function = next(iter(self._by_limit.values()))
             else:
                 self.function, got_context = loading.load("rl.reward", spec, context), True
             # The constructor has received the spec's options, so the calls get none.
@@ -111,8 +119,9 @@ class RewardWorker:
             request["prompt"] = self._images.fill(request["prompt"], native=is_native)
         request["responses"] = [Response(**response) for response in request["responses"]]
         request["options"] = self._options | request.get("options", {})
-        call = RewardCall(**request, args=self._args)
-        result = self.convention.call(self.function, call)
+        args = self._args.get(request["prompt"].data_set) or next(iter(self._args.values()))
+        function = self._by_limit.get(args.get(swift.LIMIT), self.function)
+        result = self.convention.call(function, RewardCall(**request, args=args))
 
         async def later() -> dict[str, Any]:
             return self._scores(await result)
@@ -127,8 +136,9 @@ class RewardWorker:
 
     def close(self) -> None:
         """Call the reward's own `close()`, if it has one."""
-        if callable(close := getattr(self.function, "close", None)):
-            awaited(close())
+        for function in self._by_limit.values() or [self.function]:
+            if callable(close := getattr(function, "close", None)):
+                awaited(close())
 
 
 class FilterWorker:
