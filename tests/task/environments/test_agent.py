@@ -405,6 +405,26 @@ def test_the_user_can_have_parameters_ignored(chatting, rules, max_tokens):
     assert env.reset(ROW, 0) == ([ASK], []) and env.ask.max_tokens == max_tokens
 
 
+@pytest.mark.parametrize(
+    ("sent", "rules", "arguments"),
+    [
+        ({"reasoning_effort": "none"}, Rules(), {"enable_thinking": False}),
+        ({"reasoning": {"effort": "none", "summary": None}}, Rules(), {"enable_thinking": False}),
+        (
+            {"reasoning_effort": "none", "chat_template_kwargs": {"enable_thinking": True}},
+            Rules(),
+            {"enable_thinking": True},
+        ),
+        ({"reasoning_effort": "none"}, Rules(ignore_parameters=["reasoning_effort"]), {}),
+        ({"reasoning_effort": "none"}, Rules(lenient=True), {}),
+    ],
+)
+def test_the_defaults_of_the_agents_sdk_act_as_on_a_server(chatting, sent, rules, arguments):
+    env = chatting(lambda create: create(messages=[ASK], verbosity="low", extra_body=sent))
+    env.rules = rules
+    assert env.reset(ROW, 0) == ([ASK], []) and env.ask.arguments == arguments
+
+
 def test_an_unused_prompt_is_refused(chatting):
     with pytest.raises(ConfigError, match="does not see the job's prompt"):
         chatting(lambda create: create(messages=[ASK])).reset({"prompt": [MORE]}, 0)

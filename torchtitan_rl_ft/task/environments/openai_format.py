@@ -24,6 +24,7 @@ _READ = {"messages", "tools", "tool_choice", "parallel_tool_calls", "stop", "res
 _READ |= {"stream", "stream_options"}
 _LABELS = {"model", "user", "metadata", "store", "prompt_cache_key", "safety_identifier"}
 _LABELS |= {"prompt_cache_retention", "service_tier", "prediction"}
+_LABELS |= {"verbosity"}  # the OpenAI Agents SDK sends it unasked, and SGLang's server ignores it
 _NEUTRAL = {
     "n": 1,
     "logprobs": False,
@@ -158,7 +159,10 @@ class Request:
     def arguments(self) -> Json:
         """For the chat template."""
         value = self.parameters.get(_ARGUMENTS, {})
-        return value if _is_honored(_ARGUMENTS, value) else {}
+        arguments = value if _is_honored(_ARGUMENTS, value) else {}
+        if any(_turns_thinking_off(*each) for each in self.parameters.items()):
+            return {"enable_thinking": False} | arguments
+        return arguments
 
     def prompt(self) -> list[Message]:
         """The messages that the chat template gets."""
@@ -258,7 +262,16 @@ def _parameters(body: Json) -> Json:
     return found
 
 
+def _turns_thinking_off(name: str, value: Any) -> bool:
+    """Whether the parameter is the reasoning effort "none", in the form of either API."""
+    if name == "reasoning" and isinstance(value, dict):
+        return {key: each for key, each in value.items() if each is not None} == {"effort": "none"}
+    return (name, value) == ("reasoning_effort", "none")
+
+
 def _is_honored(name: str, value: Any) -> bool:
+    if _turns_thinking_off(name, value):
+        return True
     if name == _ARGUMENTS:
         return isinstance(value, dict) and not value.keys() & _OWN_ARGUMENTS
     return name in _MAX_TOKENS and type(value) in (int, float) and value >= 1 and not value % 1
