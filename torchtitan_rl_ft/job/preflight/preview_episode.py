@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import json
 import sys
 from collections.abc import Iterator, Sequence
@@ -43,11 +44,11 @@ async def play(
 ) -> EnvironmentEpisode:
     """On the first row. Without replies, the episode is only reset. Raises ConfigError if it fails,
     unless it has got a stand-in for a frozen group's reply."""
-    try:
-        return await _play(inputs, environment, replies, [])
-    except GroupDropped:  # the caller reports the prompt's length
-        unlimited = Override("rollout.max_prompt_tokens", sys.maxsize)
-        return await _play(inputs, environment, replies, [unlimited])
+    if inputs.own.sections.environment.serves_requests:  # an agent may shorten a refused request
+        with contextlib.suppress(GroupDropped):
+            return await _play(inputs, environment, replies, [])
+    unlimited = Override("rollout.max_prompt_tokens", sys.maxsize)  # the caller reports the length
+    return await _play(inputs, environment, replies, [unlimited])
 
 
 async def _play(
