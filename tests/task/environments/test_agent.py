@@ -405,15 +405,18 @@ def test_the_user_can_have_parameters_ignored(chatting, rules, max_tokens):
     assert env.reset(ROW, 0) == ([ASK], []) and env.ask.max_tokens == max_tokens
 
 
+NO_THINKING = {"enable_thinking": False, "thinking": False}
+
+
 @pytest.mark.parametrize(
     ("sent", "rules", "arguments"),
     [
-        ({"reasoning_effort": "none"}, Rules(), {"enable_thinking": False}),
-        ({"reasoning": {"effort": "none", "summary": None}}, Rules(), {"enable_thinking": False}),
+        ({"reasoning_effort": "none"}, Rules(), NO_THINKING),
+        ({"reasoning": {"effort": "none", "summary": None}}, Rules(), NO_THINKING),
         (
             {"reasoning_effort": "none", "chat_template_kwargs": {"enable_thinking": True}},
             Rules(),
-            {"enable_thinking": True},
+            NO_THINKING | {"enable_thinking": True},
         ),
         ({"reasoning_effort": "none"}, Rules(ignore_parameters=["reasoning_effort"]), {}),
         ({"reasoning_effort": "none"}, Rules(lenient=True), {}),

@@ -161,7 +161,7 @@ class Request:
         value = self.parameters.get(_ARGUMENTS, {})
         arguments = value if _is_honored(_ARGUMENTS, value) else {}
         if any(_turns_thinking_off(*each) for each in self.parameters.items()):
-            return {"enable_thinking": False} | arguments
+            return {"enable_thinking": False, "thinking": False} | arguments
         return arguments
 
     def prompt(self) -> list[Message]:
