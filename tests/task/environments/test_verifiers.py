@@ -1,6 +1,7 @@
 """Real verifiers, in its own interpreter, plays `capitals_taskset.py`."""
 
 from pathlib import Path
+from unittest.mock import ANY
 
 import pytest
 from environment_pools import call, opened, reply
@@ -42,7 +43,8 @@ async def test_an_episode_with_a_tool_replays_after_a_kill(capitals, tmp_path):
         lost, *start = await begin(pool)
         assert [tool["function"]["name"] for tool in start[1]] == ["atlas_capital"]
         step = await lost.step(LOOK, "e", 1)
-        assert step.messages == [{"role": "tool", "name": "atlas_capital", "content": "Oslo"}]
+        result = {"role": "tool", "name": "atlas_capital", "content": "Oslo", "tool_call_id": ANY}
+        assert step.messages == [result]
         faults.kill(*names.find(tmp_path / "run", names.PLAYING))
         with pytest.raises(InstanceLost):
             await lost.step(LOOK, "e", 2)
