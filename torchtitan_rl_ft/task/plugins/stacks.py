@@ -10,6 +10,8 @@ import sys
 from collections.abc import Generator
 from typing import NoReturn
 
+from torchtitan_rl_ft.base.host import syscalls
+
 DUMP_SIGNAL = signal.SIGRTMAX
 """Makes a worker or a template log its stack and end."""
 
@@ -26,7 +28,7 @@ def _exit(status: int) -> NoReturn:
 
 def log_all_threads() -> None:
     """Log their stacks in one write, because all workers share the log."""
-    with open(os.memfd_create("stacks"), "w+", errors="replace") as buffer:
+    with open(syscalls.memfd_create("stacks"), "w+", errors="replace") as buffer:
         faulthandler.dump_traceback(buffer)
         buffer.seek(0)
         with contextlib.suppress(OSError):
