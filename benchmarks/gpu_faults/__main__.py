@@ -1,4 +1,4 @@
-"""The time that each common fault adds to a sync job on one GPU, against restarting the job.
+"""The time that each fault adds to a job on one GPU, against a restart.
 
     python -m benchmarks.gpu_faults [--loads 0.6B ...] [--cases kill-trainer ...] [--out FILE]
 
