@@ -40,8 +40,9 @@ def test_every_key_is_listed_with_the_default_that_a_job_gets(tmp_path, monkeypa
     job, page = resolve(["--fault_tolerance.enable", "--job.no-use_gpus"]), tables()
     for key in load_schema().all_keys():
         section = page.partition(f"### [{key.section}]")[2].partition("\n#")[0]
-        if not key.is_listed:  # other sections have a `mode` and a `name` too
-            assert f"`{key.name}`" not in (section if key.name in ("mode", "name") else page)
+        if not key.is_listed:
+            is_shared = key.name in ("mode", "name", "lenient")  # another section lists its own
+            assert f"`{key.name}`" not in (section if is_shared else page)
             continue
         [default] = re.findall(rf"^\| `{key.name}`.*? \| (?:`(.*?)`)?", section, re.M)
         if job.origins[key.path].source in (Source.DEFAULT, Source.REGISTRY):

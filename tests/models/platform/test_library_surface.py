@@ -28,6 +28,7 @@ def table(text):
 OVERRIDES = table("""
 cli.api.pickling:Pickler reducer_override
 task.data.chat_template:_GenerationTag parse
+task.data.chat_template:_Sandbox getattr
 models.float32_head:Float32Head forward
 models.float32_head:_Float32Logits forward backward
 models.routing:_Choice __torch_function__
@@ -178,6 +179,7 @@ OF_PYTHON |= {"_current_frames", "_getframe", "_run_exitfuncs", "set_start_metho
 OF_PYTHON |= {"_set_running_loop", "_selector", "_default_executor", "_ssock", "_csock"}
 OF_PYTHON |= {"_make_self_pipe", "_registry", "_registered_with_atexit"}
 OF_PYTHON |= {"_operator", "_signal"}  # the sandbox starts sooner without their wrappers
+OF_PYTHON |= {"_WorkItem", "_set_native_id"}  # to interrupt a call; test_cleanup.py uses both
 OF_VERIFIERS = {"_as_error"}  # it has an interpreter of its own, in test_verifiers.py
 
 

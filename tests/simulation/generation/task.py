@@ -79,7 +79,7 @@ class Game:
     """Stands in for the pool of environment workers, and for each of its instances."""
 
     recovery, mask, hosted_rewards, has_reward, first_ask = "replay", Mask([]), (), False, None
-    hash_seed = ""
+    hash_seed, model_error, extras = "", "", {}
 
     async def acquire(self, fresh):
         return self
@@ -87,7 +87,7 @@ class Game:
     def name(self, episode):
         pass
 
-    async def reset(self, row, seed, expected):
+    async def reset(self, row, seed, expected, ticket):
         return row["prompt"], []
 
     async def step(self, message, episode, turn, cue):
