@@ -101,7 +101,8 @@ sglang/srt/managers/load_snapshot.py shm_path_for
 sglang/srt/managers/mm_utils.py get_embedding_and_mask
 sglang/srt/managers/req.py _compute_max_prefix_len
 sglang/srt/managers/scheduler_components/prefill_admission.py add_one_req
-sglang/srt/managers/scheduler.py on_idle process_input_requests run_batch run_event_loop
+sglang/srt/managers/scheduler.py init_model_worker on_idle process_input_requests run_batch
+    run_event_loop
     init_model_config
 sglang/srt/managers/scheduler_components/weight_updater.py check_weights _export_static_state
     _import_static_state
