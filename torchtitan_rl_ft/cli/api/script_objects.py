@@ -92,7 +92,7 @@ class ScriptObjects:
     ) -> Generator[tuple[str, Hosts]]:
         """A private folder for task/plugins/objects.py, and the hosts that the job needs. `job` is
         None if it could not be resolved here. `needs_bytecode` tells whether its run may have the
-        digests of an earlier release. Raises ConfigError."""
+        digests of bytecode. Raises ConfigError."""
         named = user_code.plugins(job) if job else {}
         plugins = [(key, spec) for key, specs in named.items() for spec in specs] or self._specs
         plugins = [(key, spec) for key, spec in plugins if not loading.is_built_in(spec)]

@@ -108,9 +108,9 @@ class EnvironmentSection:
     any other that it cannot honor."""
 
     lenient: Annotated[bool, SHAPES_SAMPLES] = False
-    """Answer an agent as releases up to 0.6.0 did: keep thinking, escape and cut all its messages,
-    ignore max_tokens and unknown parameters, end its episode when a conversation is full, and give
-    "lowest" if it then fails. A resumed run of those releases sets this."""
+    """Keep an agent's thinking, escape and cut all its messages, ignore max_tokens and unknown
+    parameters, end its episode when a conversation is full, and give "lowest" if it then fails. A
+    stored run that began so keeps it."""
 
     def of_set(self, table: TrainSet) -> EnvironmentSection:
         """This section with the keys of one training set in place of its own."""
