@@ -400,7 +400,8 @@ def test_a_healthy_job_told_only_of_checkpoints_and_its_end(done):
 
 def test_the_page_had_every_curve_and_the_time_left(done):
     found = done.live.page["/api/status"].json()
-    assert all(found["curves"].values()) and found["time_left_s"] > 0
+    empty = {name for name, curve in found["curves"].items() if not curve}
+    assert empty == {"turns", "tool_errors"} and found["time_left_s"] > 0  # it has no episodes
     assert set() < set(found["engine_gap_curves"]) <= set(ENGINES)
 
 
