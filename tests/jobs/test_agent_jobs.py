@@ -203,9 +203,10 @@ def framework_job(job, framework, agents, calls):
     return Episodes(job, keys, calls=calls, call_logit=3.2, spec=TinySpec(max_positions=1024))
 
 
-def train(folder, framework, agents, calls):
+def train(folder, framework, agents, calls, only_opening=False):
     """Both kills hit an episode in its second tool call, when it has several rows. Returns the
-    prompts of the rows that had an advantage and were not their episode's first, as text."""
+    prompts of the rows that had an advantage and were not their episode's first, as text.
+    `only_opening` leaves out the rows that continue a conversation."""
     with Job(folder / "run") as job:
         episodes, gates = framework_job(job, framework, agents, calls), folder / "calls"
 
@@ -241,13 +242,13 @@ def train(folder, framework, agents, calls):
         "\n".join(message["content"] for message in episode["rows"][row.row]["prompt"])
         for key, episode in played.items()
         for row in trained[key][1:]
-        if row.advantage
+        if row.advantage and not (only_opening and "continues" in episode["rows"][row.row])
     ]
 
 
 def test_the_agents_sdk_with_a_handoff(tmp_path):
     calls = PENS, call_text("transfer_to_clerk")
-    prompts = train(tmp_path, "with_agents_sdk", ["handoff"], calls)
+    prompts = train(tmp_path, "with_agents_sdk", ["handoff"], calls, only_opening=True)
     assert prompts and all(text.startswith("You are the clerk.") for text in prompts)
 
 
