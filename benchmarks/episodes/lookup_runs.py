@@ -20,8 +20,8 @@ from benchmarks.versus_trl import trl_side
 from examples.lookup.lookup import lookup
 from torchtitan_rl_ft.config.derived.model_folder import model_folder, provide_model
 from torchtitan_rl_ft.config.resolve import Resolved
-from torchtitan_rl_ft.task.data.codec import Codec
-from torchtitan_rl_ft.task.data.dialogue import ChatFormat
+from torchtitan_rl_ft.task.chat.codec import Codec
+from torchtitan_rl_ft.task.chat.dialogue import ChatFormat
 from torchtitan_rl_ft.task.data.prompt_source import DatasetSource
 from torchtitan_rl_ft.task.environments.schemas import json_schema
 from torchtitan_rl_ft.task.plugins.protocols import PluginContext

@@ -17,7 +17,7 @@ from torchtitan_rl_ft.journal.samples import Sample
 from torchtitan_rl_ft.rollout.environment_episode import EnvironmentEpisode
 from torchtitan_rl_ft.rollout.judging import open_environment
 from torchtitan_rl_ft.rollout.partials import PartialGroup
-from torchtitan_rl_ft.task.data.codec import Codec
+from torchtitan_rl_ft.task.chat.codec import Codec
 from torchtitan_rl_ft.task.plugins.protocols import PluginContext, Prompt
 
 

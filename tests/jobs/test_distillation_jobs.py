@@ -25,7 +25,7 @@ from torchtitan_rl_ft.base.events.log import Kind
 from torchtitan_rl_ft.job.chaos import faults
 from torchtitan_rl_ft.models.tiny import TinySpec, make_tiny_model
 from torchtitan_rl_ft.rollout.dumps import load_dump
-from torchtitan_rl_ft.task.data.codec import Codec
+from torchtitan_rl_ft.task.chat.codec import Codec
 
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(900)]
 

@@ -104,7 +104,7 @@ KEYS = f"""
 """
 TASK = """
 import gated_task
-from torchtitan_rl_ft.task.data.chat_template import ChatTemplate
+from torchtitan_rl_ft.task.chat.chat_template import ChatTemplate
 
 class Chats(gated_task.Numbers):
     def __init__(self, context):

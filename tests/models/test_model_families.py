@@ -15,7 +15,7 @@ from torchtitan_rl_ft.job.setup import prepare_model
 from torchtitan_rl_ft.models.families import FAMILIES, read_architecture
 from torchtitan_rl_ft.models.hf_config import read_hf_config
 from torchtitan_rl_ft.models.tiny import TinySpec, make_tiny_model
-from torchtitan_rl_ft.task.data.codec import Codec
+from torchtitan_rl_ft.task.chat.codec import Codec
 from torchtitan_rl_ft.weights.engine_parameters import engine_parameters, known_family
 from torchtitan_rl_ft.weights.export.dcp import checkpoint_weights
 from torchtitan_rl_ft.weights.export.writer import write_export

@@ -15,7 +15,7 @@ pytestmark = [pytest.mark.extended, pytest.mark.timeout(240)]
 PROGRAM = """
 import pathlib, sys
 from torchtitan_rl_ft.config.resolve import resolve
-from torchtitan_rl_ft.task.data.codec import Codec
+from torchtitan_rl_ft.task.chat.codec import Codec
 from torchtitan_rl_ft.job.model_identity import record_model
 from torchtitan_rl_ft.models.families import read_architecture
 

@@ -25,8 +25,8 @@ from torchtitan_rl_ft.journal.checkpoints import MARKER
 from torchtitan_rl_ft.models.conversion import Conversion
 from torchtitan_rl_ft.models.files import TOKENIZER_PATTERNS
 from torchtitan_rl_ft.models.peft import ADAPTER_WEIGHTS, stored_keys
-from torchtitan_rl_ft.task.data.chat_template import ChatTemplate
-from torchtitan_rl_ft.task.data.codec import Codec
+from torchtitan_rl_ft.task.chat.chat_template import ChatTemplate
+from torchtitan_rl_ft.task.chat.codec import Codec
 from torchtitan_rl_ft.weights.export.adapters import write_adapter
 from torchtitan_rl_ft.weights.export.merging import Factors
 from torchtitan_rl_ft.weights.export.writer import write_export

@@ -23,14 +23,14 @@ from torchtitan_rl_ft.config.loading.file_values import file_values
 from torchtitan_rl_ft.config.loading.toml_file import parse_toml
 from torchtitan_rl_ft.config.schema.keys import load_schema
 from torchtitan_rl_ft.job.chaos import plan, trace
-from torchtitan_rl_ft.task.data.call_tokens import CALL_TOKENS
+from torchtitan_rl_ft.task.chat.call_tokens import CALL_TOKENS
+from torchtitan_rl_ft.task.chat.tool_calls import CallForm, parse_reply
 from torchtitan_rl_ft.task.data.columns import Columns
 from torchtitan_rl_ft.task.data.formats.csv_rows import read_csv
 from torchtitan_rl_ft.task.data.formats.json_rows import read_json
 from torchtitan_rl_ft.task.data.messages import as_prompt, structure
 from torchtitan_rl_ft.task.data.prompt_template import fill, parse_template
 from torchtitan_rl_ft.task.data.records import BadRow, DataError, DataFile, ReadOptions
-from torchtitan_rl_ft.task.data.tool_calls import CallForm, parse_reply
 from torchtitan_rl_ft.task.rewards.answers import final_answer, references, same_text
 from torchtitan_rl_ft.task.rewards.literals import same_literal
 

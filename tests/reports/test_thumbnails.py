@@ -29,7 +29,7 @@ from torchtitan_rl_ft.reports.status_file import saved_page
 from torchtitan_rl_ft.reports.thumbnails import MAX_CHARS, thumbnails
 from torchtitan_rl_ft.reports.wandb_sink import WandbSink
 from torchtitan_rl_ft.rollout.response_files import ResponseFiles
-from torchtitan_rl_ft.task.data.codec import Codec
+from torchtitan_rl_ft.task.chat.codec import Codec
 
 LOST = str(Mark("0" * 21, 8, 8))
 

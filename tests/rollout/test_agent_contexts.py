@@ -18,7 +18,7 @@ from torchtitan_rl_ft.base.run_folder import RunFolder
 from torchtitan_rl_ft.journal.samples import Sample
 from torchtitan_rl_ft.journal.views import prefix_views
 from torchtitan_rl_ft.rollout.observations import MAX_FUTILE_REQUESTS
-from torchtitan_rl_ft.task.data.codec import Codec
+from torchtitan_rl_ft.task.chat.codec import Codec
 from torchtitan_rl_ft.trainer.losses.packing import pack, plan_rows
 
 QWEN = (Path(__file__).parents[2] / "benchmarks/episodes/thinking.jinja").read_text()

@@ -11,8 +11,9 @@ from tool_models import save_tool_model
 
 from torchtitan_rl_ft.job.preflight.inputs import opened
 from torchtitan_rl_ft.rollout import prompt_lengths
-from torchtitan_rl_ft.task.data import run_date, token_counts
-from torchtitan_rl_ft.task.data.codec import Codec
+from torchtitan_rl_ft.task.chat import run_date
+from torchtitan_rl_ft.task.chat.codec import Codec
+from torchtitan_rl_ft.task.data import token_counts
 from torchtitan_rl_ft.task.data.prompt_source import DatasetSource
 
 PLAIN = "{{ messages | map(attribute='content') | join }}"

@@ -15,7 +15,7 @@ from torchtitan_rl_ft import cli
 from torchtitan_rl_ft.base.run_folder import RunFolder
 from torchtitan_rl_ft.journal.samples import Sample
 from torchtitan_rl_ft.rollout.serving_client import ServingUnavailable
-from torchtitan_rl_ft.task.data.codec import Codec
+from torchtitan_rl_ft.task.chat.codec import Codec
 from torchtitan_rl_ft.task.environments import names
 from torchtitan_rl_ft.task.plugins import time_limit
 

@@ -11,7 +11,7 @@ from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.rollout import input_checks
 from torchtitan_rl_ft.rollout.plugins import open_source
-from torchtitan_rl_ft.task.data.codec import Codec
+from torchtitan_rl_ft.task.chat.codec import Codec
 from torchtitan_rl_ft.task.plugins.protocols import PluginContext
 
 RENDERED = "<|open|>user\nWhy?<|close|>\n<|open|>assistant\n"

@@ -32,7 +32,7 @@ from torchtitan_rl_ft.models.tiny import make_tiny_model
 from torchtitan_rl_ft.rollout.dump_writer import DumpSettings
 from torchtitan_rl_ft.rollout.dumps import ModelIdentity, load_dump
 from torchtitan_rl_ft.rollout.replay import DumpReplay, DumpSource
-from torchtitan_rl_ft.task.data.codec import Codec
+from torchtitan_rl_ft.task.chat.codec import Codec
 from torchtitan_rl_ft.task.data.objects import stored_values
 from torchtitan_rl_ft.task.environments import results
 from torchtitan_rl_ft.task.plugins.protocols import Prompt

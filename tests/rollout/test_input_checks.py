@@ -22,7 +22,7 @@ from torchtitan_rl_ft.rollout import input_checks, reward_probe
 from torchtitan_rl_ft.rollout.plugins import open_source
 from torchtitan_rl_ft.rollout.probe_texts import open_tag, with_reference
 from torchtitan_rl_ft.rollout.reward_probe import RewardProbe
-from torchtitan_rl_ft.task.data.codec import Codec
+from torchtitan_rl_ft.task.chat.codec import Codec
 from torchtitan_rl_ft.task.plugins.protocols import PluginContext, Prompt
 from torchtitan_rl_ft.task.rewards.answers import exact_match
 

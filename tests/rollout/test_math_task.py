@@ -10,7 +10,7 @@ from rollout_parts import TOKENIZER
 from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.job.upgrade.math_problems import MathProblems
 from torchtitan_rl_ft.models.tiny import make_tiny_model
-from torchtitan_rl_ft.task.data.chat_template import ChatTemplate
+from torchtitan_rl_ft.task.chat.chat_template import ChatTemplate
 from torchtitan_rl_ft.task.plugins.protocols import PluginContext, Prompt, Response
 from torchtitan_rl_ft.task.rewards.weighted import open_rewards
 

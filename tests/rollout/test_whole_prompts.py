@@ -22,7 +22,8 @@ from torchtitan_rl_ft.job.preflight.prompt_limit import KEY, with_room_for_promp
 from torchtitan_rl_ft.models.hub import HubModel
 from torchtitan_rl_ft.rollout.evaluation.sets import evaluation_sets
 from torchtitan_rl_ft.rollout.tasks.sorting import SortDigits
-from torchtitan_rl_ft.task.data import extremes, run_date
+from torchtitan_rl_ft.task.chat import run_date
+from torchtitan_rl_ft.task.data import extremes
 
 DROP = "--rollout.drop_long_prompts=true"
 TEXT = """

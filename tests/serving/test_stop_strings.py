@@ -10,9 +10,9 @@ from torchtitan_rl_ft.rollout.episode import Episode
 from torchtitan_rl_ft.serving.engines.client import EngineUnreachable
 from torchtitan_rl_ft.serving.sampling.progress import Progress
 from torchtitan_rl_ft.serving.sampling.stopping import Stopper
-from torchtitan_rl_ft.task.data.codec import Codec
-from torchtitan_rl_ft.task.data.last_turn import LastTurn
-from torchtitan_rl_ft.task.data.stop_strings import StopStrings
+from torchtitan_rl_ft.task.chat.codec import Codec
+from torchtitan_rl_ft.task.chat.last_turn import LastTurn
+from torchtitan_rl_ft.task.chat.stop_strings import StopStrings
 
 PIECES = ["<think>", "ab", "ab.", "ab,", "</", "think>", "a", "b!", "c", "ab?", "d"]
 IDS = whole(1, len(PIECES))

@@ -15,7 +15,7 @@ from torchtitan_rl_ft.rollout.frozen_groups import FrozenGroups
 from torchtitan_rl_ft.rollout.judges import Judges
 from torchtitan_rl_ft.rollout.judging import open_environment, open_scorer
 from torchtitan_rl_ft.rollout.serving_client import sample_seed
-from torchtitan_rl_ft.task.data.codec import Codec
+from torchtitan_rl_ft.task.chat.codec import Codec
 from torchtitan_rl_ft.task.plugins.protocols import PluginContext, Prompt
 from torchtitan_rl_ft.task.rewards.questions import answering
 

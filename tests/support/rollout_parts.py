@@ -41,7 +41,7 @@ from torchtitan_rl_ft.rollout.serving_client import ServedPolicy, ServingUnavail
 from torchtitan_rl_ft.rollout.tasks.sorting import SortDigits, reward
 from torchtitan_rl_ft.rollout.transcript_log import TranscriptLog
 from torchtitan_rl_ft.rollout.wrong_engines.guard import EngineGuard
-from torchtitan_rl_ft.task.data.codec import Codec
+from torchtitan_rl_ft.task.chat.codec import Codec
 from torchtitan_rl_ft.task.data.stages import FIRST_STAGE, Stage
 from torchtitan_rl_ft.task.plugins.failures import Failure, failure
 from torchtitan_rl_ft.task.plugins.protocols import PluginContext

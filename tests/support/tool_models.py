@@ -8,7 +8,7 @@ from safetensors.numpy import load, save_file
 from support.chat_models import byte_tokenizer, save_tokenizer
 
 from torchtitan_rl_ft.models.tiny import TinySpec, tiny_model_files
-from torchtitan_rl_ft.task.data.codec import Codec
+from torchtitan_rl_ft.task.chat.codec import Codec
 
 TAGS = ["<tool_call>", "</tool_call>", "<tool_response>", "</tool_response>", "<think>", "</think>"]
 TOOL_CHATML = (

@@ -37,7 +37,7 @@ from torchtitan_rl_ft.models.hf_config import (
 from torchtitan_rl_ft.models.peft import ADAPTER_WEIGHTS, is_for_text_model
 from torchtitan_rl_ft.models.tokenizer import named_tokens, tokenizer_query
 from torchtitan_rl_ft.models.vision import pixel_settings
-from torchtitan_rl_ft.task.data.chat_template import ChatTemplate
+from torchtitan_rl_ft.task.chat.chat_template import ChatTemplate
 from torchtitan_rl_ft.weights.initial_adapter import keep_initial_adapter
 from torchtitan_rl_ft.weights.initial_checkpoint import InitialCheckpoint
 from torchtitan_rl_ft.weights.model_digest import DIGEST_FILE, weights_digest

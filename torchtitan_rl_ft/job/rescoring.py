@@ -45,7 +45,7 @@ from torchtitan_rl_ft.rollout.judges import Judges
 from torchtitan_rl_ft.rollout.judging import load_patiently
 from torchtitan_rl_ft.rollout.plugins import epochs_per_step
 from torchtitan_rl_ft.rollout.settings import load_codec
-from torchtitan_rl_ft.task.data.codec import Codec
+from torchtitan_rl_ft.task.chat.codec import Codec
 from torchtitan_rl_ft.task.plugins.protocols import PluginContext, Prompt, Response, describe_prompt
 from torchtitan_rl_ft.task.plugins.retries import CallsKeepFailing
 from torchtitan_rl_ft.task.rewards.questions import answering

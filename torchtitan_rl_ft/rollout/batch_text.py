@@ -14,7 +14,7 @@ from torchtitan_rl_ft.base.events.json_text import text_of
 from torchtitan_rl_ft.journal.samples import NOT_SAMPLED
 from torchtitan_rl_ft.journal.store import PromptGroup
 from torchtitan_rl_ft.reports.responses import EXTREMES, KeptResponse, rank, row_number
-from torchtitan_rl_ft.task.data.codec import Codec
+from torchtitan_rl_ft.task.chat.codec import Codec
 from torchtitan_rl_ft.task.plugins.protocols import Prompt
 
 ANSWER_CHARS = 2000

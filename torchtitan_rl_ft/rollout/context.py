@@ -18,7 +18,7 @@ from torchtitan_rl_ft.rollout.pipeline_metrics import PipelineMetrics
 from torchtitan_rl_ft.rollout.policy_watch import PolicyWatch
 from torchtitan_rl_ft.rollout.serving_client import ServedPolicy, ServingClient
 from torchtitan_rl_ft.rollout.starvation import Starvation
-from torchtitan_rl_ft.task.data.codec import Codec
+from torchtitan_rl_ft.task.chat.codec import Codec
 from torchtitan_rl_ft.task.data.stages import FIRST_STAGE, Stage
 from torchtitan_rl_ft.task.plugins.history import Losses
 from torchtitan_rl_ft.task.plugins.retries import TrainingWaits

@@ -36,7 +36,7 @@ from torchtitan_rl_ft.journal.samples import NOT_SAMPLED
 from torchtitan_rl_ft.models.images.marks import digest_of
 from torchtitan_rl_ft.models.served_model import vocabulary_size
 from torchtitan_rl_ft.rollout.serving_client import row_label, row_seed, sample_seed
-from torchtitan_rl_ft.task.data.codec import Codec
+from torchtitan_rl_ft.task.chat.codec import Codec
 
 KIND = "rollout"
 _GROUPS, _RESPONSES = "groups_json", "responses_json"

@@ -13,7 +13,7 @@ from typing import NamedTuple
 from torchtitan_rl_ft.journal.samples import Sample
 from torchtitan_rl_ft.rollout.sample_times import EpisodeTimes
 from torchtitan_rl_ft.rollout.transcript import Transcript
-from torchtitan_rl_ft.task.data.codec import Codec
+from torchtitan_rl_ft.task.chat.codec import Codec
 from torchtitan_rl_ft.task.plugins.protocols import Response
 from torchtitan_rl_ft.task.rewards.scores import Score
 

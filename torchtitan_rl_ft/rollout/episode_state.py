@@ -26,8 +26,8 @@ from torchtitan_rl_ft.rollout.episode_end import End
 from torchtitan_rl_ft.rollout.frozen_chats import Completion
 from torchtitan_rl_ft.rollout.serving_client import row_label
 from torchtitan_rl_ft.rollout.transcript import Outcome, Transcript
-from torchtitan_rl_ft.task.data.contexts import Contexts
-from torchtitan_rl_ft.task.data.dialogue import ChatFormat, Dialogue
+from torchtitan_rl_ft.task.chat.contexts import Contexts
+from torchtitan_rl_ft.task.chat.dialogue import ChatFormat, Dialogue
 from torchtitan_rl_ft.task.environments.asking import END, Ask, Cue
 from torchtitan_rl_ft.task.environments.protocol import Message, Tool
 from torchtitan_rl_ft.task.plugins.protocols import Prompt

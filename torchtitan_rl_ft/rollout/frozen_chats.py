@@ -11,8 +11,8 @@ from msgspec import Meta, Struct
 from torchtitan_rl_ft.config.sections import Sections
 from torchtitan_rl_ft.config.sections.environment import EnvironmentSection
 from torchtitan_rl_ft.journal.samples import Sample
-from torchtitan_rl_ft.task.data.codec import Codec
-from torchtitan_rl_ft.task.data.dialogue import ChatFormat, Dialogue
+from torchtitan_rl_ft.task.chat.codec import Codec
+from torchtitan_rl_ft.task.chat.dialogue import ChatFormat, Dialogue
 from torchtitan_rl_ft.task.environments.protocol import Message, Tool
 from torchtitan_rl_ft.task.plugins.protocols import Prompt
 

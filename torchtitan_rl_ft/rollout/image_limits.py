@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from torchtitan_rl_ft.config.derived.groups import engine_groups, teacher_group
 from torchtitan_rl_ft.config.derived.sglang_arguments import SGLangArguments
 from torchtitan_rl_ft.config.errors import ConfigError
-from torchtitan_rl_ft.task.data.codec import Codec
+from torchtitan_rl_ft.task.chat.codec import Codec
 from torchtitan_rl_ft.task.plugins.protocols import Prompt, describe_prompt
 
 if TYPE_CHECKING:

@@ -33,7 +33,7 @@ from torchtitan_rl_ft.rollout.judging import load_patiently
 from torchtitan_rl_ft.rollout.probe_texts import open_tag, with_reference
 from torchtitan_rl_ft.rollout.prompt_lengths import Survey, fitting_prompts, survey, typical
 from torchtitan_rl_ft.rollout.reward_probe import LIMIT_S, RewardProbe
-from torchtitan_rl_ft.task.data.codec import Codec
+from torchtitan_rl_ft.task.chat.codec import Codec
 from torchtitan_rl_ft.task.data.image_columns import OWN_SIZE_UNUSED
 from torchtitan_rl_ft.task.data.rendering import (
     LOOKS_RENDERED,

@@ -9,8 +9,8 @@ from dataclasses import dataclass, field
 from torchtitan_rl_ft.base.concurrency.repeats import Once
 from torchtitan_rl_ft.config.derived.set_rewards import ENVIRONMENT, set_rewards
 from torchtitan_rl_ft.config.sections import Sections
-from torchtitan_rl_ft.task.data.codec import Codec
-from torchtitan_rl_ft.task.data.dialogue import ChatFormat
+from torchtitan_rl_ft.task.chat.codec import Codec
+from torchtitan_rl_ft.task.chat.dialogue import ChatFormat
 from torchtitan_rl_ft.task.environments.pool import EnvironmentPool
 from torchtitan_rl_ft.task.plugins.protocols import Prompt
 

@@ -29,10 +29,10 @@ from torchtitan_rl_ft.journal.samples import GenerateRequest
 from torchtitan_rl_ft.rollout.frozen_chats import Chat, Completion, FrozenFormat, completion
 from torchtitan_rl_ft.rollout.frozen_groups import FrozenGroups
 from torchtitan_rl_ft.rollout.serving_client import GenerationFailed, sample_seed
-from torchtitan_rl_ft.task.data.chat_template import ChatTemplate
-from torchtitan_rl_ft.task.data.codec import Codec
-from torchtitan_rl_ft.task.data.dialogue import Dialogue, Style
-from torchtitan_rl_ft.task.data.quoting import Quoter
+from torchtitan_rl_ft.task.chat.chat_template import ChatTemplate
+from torchtitan_rl_ft.task.chat.codec import Codec
+from torchtitan_rl_ft.task.chat.dialogue import Dialogue, Style
+from torchtitan_rl_ft.task.chat.quoting import Quoter
 from torchtitan_rl_ft.task.rewards.judge import JudgeError
 from torchtitan_rl_ft.task.rewards.questions import NoJudge
 

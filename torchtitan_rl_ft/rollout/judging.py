@@ -28,8 +28,8 @@ from torchtitan_rl_ft.rollout.episode import Episode
 from torchtitan_rl_ft.rollout.error_reward import assign_penalties, with_penalties
 from torchtitan_rl_ft.rollout.job_environment import Environments, JobEnvironment
 from torchtitan_rl_ft.rollout.plugins import load_filter
-from torchtitan_rl_ft.task.data.codec import Codec
-from torchtitan_rl_ft.task.data.dialogue import ChatFormat
+from torchtitan_rl_ft.task.chat.codec import Codec
+from torchtitan_rl_ft.task.chat.dialogue import ChatFormat
 from torchtitan_rl_ft.task.environments.pool import EnvironmentPool
 from torchtitan_rl_ft.task.plugins.controls import Control
 from torchtitan_rl_ft.task.plugins.history import code_fingerprint

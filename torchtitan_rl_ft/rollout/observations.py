@@ -14,7 +14,7 @@ import numpy as np
 from torchtitan_rl_ft.journal.samples import Column
 from torchtitan_rl_ft.journal.views import common_prefix
 from torchtitan_rl_ft.rollout.episode_state import EpisodeStart, EpisodeState, Observation, Turn
-from torchtitan_rl_ft.task.data.quoting import clip
+from torchtitan_rl_ft.task.chat.quoting import clip
 from torchtitan_rl_ft.task.environments.asking import Ask, Cue
 from torchtitan_rl_ft.task.environments.masking import Mask
 from torchtitan_rl_ft.task.environments.pool import MAX_TOKEN_CHARS, Step

@@ -8,8 +8,8 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import Any
 
-from torchtitan_rl_ft.task.data.codec import Codec
-from torchtitan_rl_ft.task.data.thinking import END_TAGS, THINK, Thinking
+from torchtitan_rl_ft.task.chat.codec import Codec
+from torchtitan_rl_ft.task.chat.thinking import END_TAGS, THINK, Thinking
 from torchtitan_rl_ft.task.plugins.protocols import Prompt
 from torchtitan_rl_ft.task.plugins.typed_json import plain
 from torchtitan_rl_ft.task.rewards.answers import final_answer, references

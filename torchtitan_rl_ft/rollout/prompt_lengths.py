@@ -12,8 +12,9 @@ from typing import TYPE_CHECKING, NamedTuple
 import jinja2
 import xxhash
 
-from torchtitan_rl_ft.task.data import cache, run_date
-from torchtitan_rl_ft.task.data.codec import Codec
+from torchtitan_rl_ft.task.chat import run_date
+from torchtitan_rl_ft.task.chat.codec import Codec
+from torchtitan_rl_ft.task.data import cache
 from torchtitan_rl_ft.task.data.token_counts import TokenCounts
 from torchtitan_rl_ft.task.plugins.protocols import Prompt
 

@@ -14,7 +14,7 @@ from torchtitan_rl_ft.rollout.dump_writer import DumpSettings
 from torchtitan_rl_ft.rollout.dumps import ModelIdentity
 from torchtitan_rl_ft.rollout.replay import DumpSource
 from torchtitan_rl_ft.rollout.sealing import loss_norm_of
-from torchtitan_rl_ft.task.data.codec import Codec
+from torchtitan_rl_ft.task.chat.codec import Codec
 
 if TYPE_CHECKING:
     from torchtitan_rl_ft.config.resolve import Resolved

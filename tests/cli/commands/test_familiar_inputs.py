@@ -14,7 +14,7 @@ from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.job.preflight.checks import check, check_inputs
 from torchtitan_rl_ft.job.preflight.inputs import check_data, opened, preview
 from torchtitan_rl_ft.rollout.advantages import OwnAdvantages
-from torchtitan_rl_ft.task.data import run_date
+from torchtitan_rl_ft.task.chat import run_date
 
 COLOURS = ["red", "green", "blue", "grey"]
 LENIENT = "--data.lenient"

@@ -14,7 +14,7 @@ from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.job.preflight.inputs import check_data, check_inputs
 from torchtitan_rl_ft.rollout.input_checks import Inputs
 from torchtitan_rl_ft.rollout.plugins import open_source
-from torchtitan_rl_ft.task.data.codec import Codec
+from torchtitan_rl_ft.task.chat.codec import Codec
 from torchtitan_rl_ft.task.plugins.protocols import PluginContext
 
 pytestmark = pytest.mark.extended

@@ -9,7 +9,7 @@ from tokenizers import normalizers
 
 from torchtitan_rl_ft import cli
 from torchtitan_rl_ft.models.tiny import make_tiny_model, tiny_tokenizer
-from torchtitan_rl_ft.task.data.codec import reply_ends
+from torchtitan_rl_ft.task.chat.codec import reply_ends
 
 JOB = """
 job.use_gpus = false

@@ -27,8 +27,8 @@ def table(text):
 # Our class, and the methods of a library that it overrides.
 OVERRIDES = table("""
 cli.api.pickling:Pickler reducer_override
-task.data.chat_template:_GenerationTag parse
-task.data.chat_template:_Sandbox getattr
+task.chat.chat_template:_GenerationTag parse
+task.chat.chat_template:_Sandbox getattr
 models.float32_head:Float32Head forward
 models.float32_head:_Float32Logits forward backward
 models.routing:_Choice __torch_function__

@@ -33,8 +33,8 @@ from torchtitan_rl_ft.rollout.serving_client import ServingUnavailable
 from torchtitan_rl_ft.serving.engines import pulses
 from torchtitan_rl_ft.serving.routes import Routes
 from torchtitan_rl_ft.serving.sampling.suspects import Suspects
-from torchtitan_rl_ft.task.data.codec import Codec
-from torchtitan_rl_ft.task.data.dialogue import ChatFormat
+from torchtitan_rl_ft.task.chat.codec import Codec
+from torchtitan_rl_ft.task.chat.dialogue import ChatFormat
 
 LONGEST_JOB_S = 3000
 

@@ -7,8 +7,8 @@ from pathlib import Path
 from support.chat_models import save_tokenizer
 
 from torchtitan_rl_ft.config.sections import Sections
-from torchtitan_rl_ft.task.data.codec import Codec
-from torchtitan_rl_ft.task.data.dialogue import ChatFormat
+from torchtitan_rl_ft.task.chat.codec import Codec
+from torchtitan_rl_ft.task.chat.dialogue import ChatFormat
 from torchtitan_rl_ft.task.plugins.protocols import Prompt
 
 EXAMPLE = Path(__file__).parents[3] / "examples" / "lookup"

@@ -10,9 +10,9 @@ from tokenizers import processors
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.sections import Sections
 from torchtitan_rl_ft.config.sections.data import DataSection
-from torchtitan_rl_ft.task.data.chat_template import ChatTemplate
-from torchtitan_rl_ft.task.data.codec import Codec
-from torchtitan_rl_ft.task.data.dialogue import ChatFormat
+from torchtitan_rl_ft.task.chat.chat_template import ChatTemplate
+from torchtitan_rl_ft.task.chat.codec import Codec
+from torchtitan_rl_ft.task.chat.dialogue import ChatFormat
 from torchtitan_rl_ft.task.data.prompt_source import DatasetSource
 from torchtitan_rl_ft.task.plugins.protocols import PluginContext
 

@@ -23,7 +23,7 @@ from torchtitan_rl_ft.rollout.frozen_groups import FrozenGroupDown, FrozenGroups
 from torchtitan_rl_ft.rollout.judges import Judges
 from torchtitan_rl_ft.rollout.judging import open_scorer
 from torchtitan_rl_ft.rollout.serving_client import GenerationFailed, ServingUnavailable
-from torchtitan_rl_ft.task.data.codec import Codec
+from torchtitan_rl_ft.task.chat.codec import Codec
 from torchtitan_rl_ft.task.environments import worker
 from torchtitan_rl_ft.task.plugins.protocols import PluginContext, Prompt, Response
 from torchtitan_rl_ft.task.rewards import questions

@@ -34,11 +34,11 @@ from torchtitan_rl_ft.rollout.judges import Judges
 from torchtitan_rl_ft.rollout.judging import Scorer, open_environment
 from torchtitan_rl_ft.rollout.probe_texts import open_tag
 from torchtitan_rl_ft.rollout.settings import load_codec
-from torchtitan_rl_ft.task.data import run_date
+from torchtitan_rl_ft.task.chat import run_date
+from torchtitan_rl_ft.task.chat.stop_strings import decode
 from torchtitan_rl_ft.task.data.opening import naming_set
 from torchtitan_rl_ft.task.data.records import DataNotFound
 from torchtitan_rl_ft.task.data.rendering import ModelCannotSee
-from torchtitan_rl_ft.task.data.stop_strings import decode
 from torchtitan_rl_ft.task.plugins.load_errors import load_error
 from torchtitan_rl_ft.task.plugins.loading import describe_error
 from torchtitan_rl_ft.task.plugins.protocols import (

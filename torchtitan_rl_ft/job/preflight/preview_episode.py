@@ -20,7 +20,7 @@ from torchtitan_rl_ft.rollout.episode_state import Turn
 from torchtitan_rl_ft.rollout.input_checks import Inputs, Warn
 from torchtitan_rl_ft.rollout.job_environment import JobEnvironment
 from torchtitan_rl_ft.rollout.partials import PartialGroup
-from torchtitan_rl_ft.task.data.codec import Codec
+from torchtitan_rl_ft.task.chat.codec import Codec
 from torchtitan_rl_ft.task.data.records import excerpt
 from torchtitan_rl_ft.task.plugins.protocols import describe_prompt
 

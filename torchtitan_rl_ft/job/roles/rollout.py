@@ -86,8 +86,8 @@ from torchtitan_rl_ft.rollout.starvation import NothingToLearn, RolloutStalled, 
 from torchtitan_rl_ft.rollout.transcript_log import TranscriptLog
 from torchtitan_rl_ft.rollout.wrong_engines.guard import EngineGuard
 from torchtitan_rl_ft.supervisor.exits import DRAIN_NOTE, exits_of, note_of
-from torchtitan_rl_ft.task.data import run_date
-from torchtitan_rl_ft.task.data.codec import Codec
+from torchtitan_rl_ft.task.chat import run_date
+from torchtitan_rl_ft.task.chat.codec import Codec
 from torchtitan_rl_ft.task.data.stages import FIRST_STAGE, Stage
 from torchtitan_rl_ft.task.plugins.protocols import DataSource, PluginContext
 from torchtitan_rl_ft.task.plugins.stacks import logging_stack_on_exit

@@ -28,7 +28,7 @@ from torchtitan_rl_ft.models.images.packs import SUFFIX
 from torchtitan_rl_ft.rollout import outdated_samples, stages
 from torchtitan_rl_ft.rollout.evaluation import series
 from torchtitan_rl_ft.serving.policy.versions import VERSIONS_FILE, VersionStore
-from torchtitan_rl_ft.task.data import run_date
+from torchtitan_rl_ft.task.chat import run_date
 from torchtitan_rl_ft.task.plugins import script_mark
 
 

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from torchtitan_rl_ft.job.upgrade.guessed_columns import first_answer
-from torchtitan_rl_ft.task.data.chat_template import ChatTemplate
+from torchtitan_rl_ft.task.chat.chat_template import ChatTemplate
 from torchtitan_rl_ft.task.data.formats import read_records
 from torchtitan_rl_ft.task.data.layout import Layout, detect_layout
 from torchtitan_rl_ft.task.data.locate import locate

@@ -31,7 +31,7 @@ from torchtitan_rl_ft.serving.sampling.continuation import can_continue, stop_to
 from torchtitan_rl_ft.serving.sampling.progress import Progress
 from torchtitan_rl_ft.serving.sampling.router import Router
 from torchtitan_rl_ft.serving.sampling.stopping import Stopper
-from torchtitan_rl_ft.task.data.last_turn import LastTurn, assistant_header
+from torchtitan_rl_ft.task.chat.last_turn import LastTurn, assistant_header
 
 MAX_SEED = 2**31 - 1
 

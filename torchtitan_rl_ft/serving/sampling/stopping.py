@@ -13,9 +13,9 @@ from collections.abc import Mapping, Sequence
 from torchtitan_rl_ft.journal.samples import GenerateRequest
 from torchtitan_rl_ft.serving.engines.samples import Draft
 from torchtitan_rl_ft.serving.sampling.continuation import finish_if_complete
-from torchtitan_rl_ft.task.data.last_turn import LastTurn
-from torchtitan_rl_ft.task.data.stop_strings import StopStrings, decode
-from torchtitan_rl_ft.task.data.thinking import END_TAGS
+from torchtitan_rl_ft.task.chat.last_turn import LastTurn
+from torchtitan_rl_ft.task.chat.stop_strings import StopStrings, decode
+from torchtitan_rl_ft.task.chat.thinking import END_TAGS
 
 MAX_ENGINE_STRINGS = 32
 """SGLang refuses more."""

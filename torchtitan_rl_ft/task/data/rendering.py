@@ -1,8 +1,8 @@
 """Renders a data row as the text that the model gets, by applying the chat template.
 
 training_set.py calls this for every prompt, and to warn about parts of a row that the template
-leaves out. dialogue.py uses the reverse direction: it needs the messages behind a prompt's text, so
-that an environment can add to them.
+leaves out. chat/dialogue.py uses the reverse direction: it needs the messages behind a prompt's
+text, so that an environment can add to them.
 """
 
 from __future__ import annotations
@@ -20,12 +20,12 @@ from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.sections.data import DataSection, columns_of
 from torchtitan_rl_ft.models.images.marks import MARK, Mark, digest_of
 from torchtitan_rl_ft.models.vision import SEEING_NAMES, vision_of
-from torchtitan_rl_ft.task.data.chat_template import ChatTemplate
+from torchtitan_rl_ft.task.chat.chat_template import ChatTemplate
+from torchtitan_rl_ft.task.chat.rendered_chats import RenderedChats
 from torchtitan_rl_ft.task.data.columns import Columns
 from torchtitan_rl_ft.task.data.dataset import Dataset, Example
 from torchtitan_rl_ft.task.data.messages import Messages
 from torchtitan_rl_ft.task.data.prompt_template import possible_columns
-from torchtitan_rl_ft.task.data.rendered_chats import RenderedChats
 from torchtitan_rl_ft.task.data.template_arguments import ARGUMENT_COLUMNS, KWARGS, row_arguments
 from torchtitan_rl_ft.task.plugins.protocols import PluginContext, Prompt
 from torchtitan_rl_ft.task.plugins.typed_json import plain

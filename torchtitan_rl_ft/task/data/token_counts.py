@@ -13,8 +13,8 @@ from typing import NamedTuple
 import tokenizers
 from xxhash import xxh3_128_digest
 
+from torchtitan_rl_ft.task.chat.codec import Codec
 from torchtitan_rl_ft.task.data import cache
-from torchtitan_rl_ft.task.data.codec import Codec
 
 BATCH_CHARS = 2 << 20
 """The text that is tokenized at once, on all cores. That takes about 50 times its size."""

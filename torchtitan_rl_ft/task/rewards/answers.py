@@ -9,7 +9,7 @@ import unicodedata
 from decimal import Decimal
 from typing import Any
 
-from torchtitan_rl_ft.task.data.thinking import END_TAGS
+from torchtitan_rl_ft.task.chat.thinking import END_TAGS
 from torchtitan_rl_ft.task.plugins.protocols import Prompt, Response
 from torchtitan_rl_ft.task.plugins.typed_json import plain
 

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from torchtitan_rl_ft.models.hf_config import read_hf_config, read_json
 from torchtitan_rl_ft.models.served_model import text_config
-from torchtitan_rl_ft.task.data.codec import Codec
+from torchtitan_rl_ft.task.chat.codec import Codec
 from torchtitan_rl_ft.weights.export.processors import image_limit
 
 if TYPE_CHECKING:

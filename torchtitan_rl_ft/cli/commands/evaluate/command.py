@@ -33,7 +33,7 @@ from torchtitan_rl_ft.models.hf_config import ModelConfigError
 from torchtitan_rl_ft.reports.liveness import is_running
 from torchtitan_rl_ft.rollout import stages
 from torchtitan_rl_ft.rollout.evaluation.series import stored_figures
-from torchtitan_rl_ft.task.data import run_date
+from torchtitan_rl_ft.task.chat import run_date
 from torchtitan_rl_ft.task.plugins import script_mark
 from torchtitan_rl_ft.weights.export.writer import ExportError
 

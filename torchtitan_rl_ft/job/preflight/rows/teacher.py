@@ -80,7 +80,7 @@ def _too_short(job: Resolved, group: EngineGroup, folder: Path) -> Iterator[str]
 def _other_tokens(start: Start, folder: Path) -> str | Mistake | None:
     """The teacher reads token ids, so its chat template and its further tokens do not matter."""
     from torchtitan_rl_ft.models.tokenizer import load_tokenizer  # slow to import
-    from torchtitan_rl_ft.task.data.codec import configured_ends, reply_ends
+    from torchtitan_rl_ft.task.chat.codec import configured_ends, reply_ends
 
     job = start.job
     with tempfile.TemporaryDirectory() as scratch, model_errors(job):

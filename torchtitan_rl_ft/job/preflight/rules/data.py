@@ -134,7 +134,7 @@ def _set_problems(table: TrainSet, data: DataSection) -> Iterator[str]:
 def chat_template(job: CheckedJob) -> Iterator[str]:
     if not job.resolved.get(TEMPLATE_KEY):
         return
-    from torchtitan_rl_ft.task.data.chat_template import check_template  # slow to import
+    from torchtitan_rl_ft.task.chat.chat_template import check_template  # slow to import
 
     try:
         check_template(*own_template(job.resolved))

@@ -10,12 +10,10 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any
 
-from torchtitan_rl_ft.task.data.call_messages import TOOL_ROLES, Passing, shaped
-from torchtitan_rl_ft.task.data.call_tokens import CALL_TOKENS, CallTokens, TokenForm
-from torchtitan_rl_ft.task.data.chat_template import ChatTemplate
-from torchtitan_rl_ft.task.data.messages import Messages
-from torchtitan_rl_ft.task.data.rendering import SYSTEM_ROLES
-from torchtitan_rl_ft.task.data.tool_calls import (
+from torchtitan_rl_ft.task.chat.call_messages import TOOL_ROLES, Passing, shaped
+from torchtitan_rl_ft.task.chat.call_tokens import CALL_TOKENS, CallTokens, TokenForm
+from torchtitan_rl_ft.task.chat.chat_template import ChatTemplate
+from torchtitan_rl_ft.task.chat.tool_calls import (
     CALL,
     END_CALL,
     Call,
@@ -25,6 +23,8 @@ from torchtitan_rl_ft.task.data.tool_calls import (
     parse_reply,
     tagged,
 )
+from torchtitan_rl_ft.task.data.messages import Messages
+from torchtitan_rl_ft.task.data.rendering import SYSTEM_ROLES
 
 ROLES = (*SYSTEM_ROLES, "user", "assistant", *TOOL_ROLES)
 

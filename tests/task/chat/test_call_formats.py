@@ -7,9 +7,9 @@ from support.tool_models import call_text
 from torchtitan_rl_ft.config.sections import Sections
 from torchtitan_rl_ft.journal.samples import Sample
 from torchtitan_rl_ft.rollout.episode_state import EpisodeStart, EpisodeState, Observation, Reply
-from torchtitan_rl_ft.task.data.codec import Codec
-from torchtitan_rl_ft.task.data.dialogue import ChatFormat
-from torchtitan_rl_ft.task.data.tool_calls import new_call, parse_reply
+from torchtitan_rl_ft.task.chat.codec import Codec
+from torchtitan_rl_ft.task.chat.dialogue import ChatFormat
+from torchtitan_rl_ft.task.chat.tool_calls import new_call, parse_reply
 from torchtitan_rl_ft.task.plugins.protocols import Prompt
 from torchtitan_rl_ft.task.rewards.answers import after_thinking
 

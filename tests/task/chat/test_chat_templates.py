@@ -7,7 +7,7 @@ from data_files import turn, write
 from tokenizers.processors import TemplateProcessing
 
 from torchtitan_rl_ft.models.tiny import BOS, EOS, PAD, tiny_tokenizer
-from torchtitan_rl_ft.task.data.chat_template import ChatTemplate
+from torchtitan_rl_ft.task.chat.chat_template import ChatTemplate
 
 TEMPLATE = """{{ bos_token }}|{{ pad_token }}|{{ unk_token }}|{{ strftime_now('%C') }}
 {% if tools is not none %}{{ tools | tojson(indent=1) }}{% endif %}{{ documents }}

@@ -25,18 +25,18 @@ from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.sections import Sections
 from torchtitan_rl_ft.config.sections.environment import EnvironmentSection
 from torchtitan_rl_ft.models.hf_config import optional_json
-from torchtitan_rl_ft.task.data.call_messages import TOOL_ROLES
-from torchtitan_rl_ft.task.data.call_tokens import CALL_TOKENS, RESULT_TOKENS, TokenForm
-from torchtitan_rl_ft.task.data.chat_template import ChatTemplate
-from torchtitan_rl_ft.task.data.codec import Codec
+from torchtitan_rl_ft.task.chat.call_messages import TOOL_ROLES
+from torchtitan_rl_ft.task.chat.call_tokens import CALL_TOKENS, RESULT_TOKENS, TokenForm
+from torchtitan_rl_ft.task.chat.chat_template import ChatTemplate
+from torchtitan_rl_ft.task.chat.codec import Codec
+from torchtitan_rl_ft.task.chat.quoting import Quoter, clip
+from torchtitan_rl_ft.task.chat.stop_strings import StopStrings, decode
+from torchtitan_rl_ft.task.chat.thinking import END_TAGS, Thinking
+from torchtitan_rl_ft.task.chat.tool_calls import ToolChoice, new_call, parse_reply, require_call
+from torchtitan_rl_ft.task.chat.tool_template import ROLES, ToolTemplate
 from torchtitan_rl_ft.task.data.messages import Messages, structure
-from torchtitan_rl_ft.task.data.quoting import Quoter, clip
 from torchtitan_rl_ft.task.data.records import excerpt
 from torchtitan_rl_ft.task.data.rendering import Renderer
-from torchtitan_rl_ft.task.data.stop_strings import StopStrings, decode
-from torchtitan_rl_ft.task.data.thinking import END_TAGS, Thinking
-from torchtitan_rl_ft.task.data.tool_calls import ToolChoice, new_call, parse_reply, require_call
-from torchtitan_rl_ft.task.data.tool_template import ROLES, ToolTemplate
 from torchtitan_rl_ft.task.plugins.protocols import PluginContext, Prompt
 
 _CACHED = 64

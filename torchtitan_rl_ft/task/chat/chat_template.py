@@ -28,7 +28,7 @@ from torchtitan_rl_ft.models.hf_config import optional_json
 from torchtitan_rl_ft.models.images.marks import marks_in, split
 from torchtitan_rl_ft.models.tokenizer import named_tokens
 from torchtitan_rl_ft.models.vision import SEEING
-from torchtitan_rl_ft.task.data import run_date
+from torchtitan_rl_ft.task.chat import run_date
 
 _CUT = "<<response continues here>>"
 _TYPED = "<<typed placeholder>>"

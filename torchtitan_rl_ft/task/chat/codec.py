@@ -22,13 +22,13 @@ from torchtitan_rl_ft.models.images.marks import MARK, marks_in, split
 from torchtitan_rl_ft.models.images.tokens import ImageTokens
 from torchtitan_rl_ft.models.tokenizer import STANDARD_TOKENS, load_tokenizer, named_tokens
 from torchtitan_rl_ft.models.vision import Vision, vision_of
-from torchtitan_rl_ft.task.data.call_messages import shaped
-from torchtitan_rl_ft.task.data.call_tokens import RESULT_TOKENS
-from torchtitan_rl_ft.task.data.chat_template import ChatTemplate
-from torchtitan_rl_ft.task.data.last_turn import LastTurn, assistant_header
+from torchtitan_rl_ft.task.chat.call_messages import shaped
+from torchtitan_rl_ft.task.chat.call_tokens import RESULT_TOKENS
+from torchtitan_rl_ft.task.chat.chat_template import ChatTemplate
+from torchtitan_rl_ft.task.chat.last_turn import LastTurn, assistant_header
+from torchtitan_rl_ft.task.chat.stop_strings import StopStrings
+from torchtitan_rl_ft.task.chat.tool_calls import new_call
 from torchtitan_rl_ft.task.data.messages import Messages
-from torchtitan_rl_ft.task.data.stop_strings import StopStrings
-from torchtitan_rl_ft.task.data.tool_calls import new_call
 from torchtitan_rl_ft.task.plugins.protocols import Response
 
 # This recognizes end and padding tokens by their spelling. A fine-tuned model may keep those of its

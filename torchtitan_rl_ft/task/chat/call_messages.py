@@ -6,7 +6,7 @@ import itertools
 from collections.abc import Iterator
 from typing import Any, Literal
 
-from torchtitan_rl_ft.task.data.call_tokens import CALL_TOKENS, KIMI_ID, TokenForm, json_text
+from torchtitan_rl_ft.task.chat.call_tokens import CALL_TOKENS, KIMI_ID, TokenForm, json_text
 from torchtitan_rl_ft.task.data.messages import Messages
 
 TOOL_ROLES = ("tool", "ipython")

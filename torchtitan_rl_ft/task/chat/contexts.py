@@ -10,7 +10,7 @@ from __future__ import annotations
 from array import array
 from typing import Any
 
-from torchtitan_rl_ft.task.data.dialogue import ChatFormat
+from torchtitan_rl_ft.task.chat.dialogue import ChatFormat
 from torchtitan_rl_ft.task.data.messages import Messages
 from torchtitan_rl_ft.task.plugins.protocols import Prompt
 

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 from tokenizers import Tokenizer
 
-from torchtitan_rl_ft.task.data.thinking import END_TAGS, Thinking
+from torchtitan_rl_ft.task.chat.thinking import END_TAGS, Thinking
 
 
 @dataclass(frozen=True)

@@ -3,7 +3,7 @@
 import pytest
 from support.tool_models import call_text
 
-from torchtitan_rl_ft.task.data.tool_calls import new_call, parse_reply
+from torchtitan_rl_ft.task.chat.tool_calls import new_call, parse_reply
 
 TAGGED, BARE = call_text("f", a=1), '{"name": "f", "parameters": {"a": 1}}'
 CALL = new_call("f", {"a": 1})

@@ -8,11 +8,11 @@ from support.chat_models import byte_tokenizer, save_tokenizer
 from support.tool_models import TOOL_CHATML, call_text, reply_ids
 
 from torchtitan_rl_ft.config.sections import Sections
-from torchtitan_rl_ft.task.data.chat_template import ChatTemplate
-from torchtitan_rl_ft.task.data.codec import Codec
-from torchtitan_rl_ft.task.data.dialogue import ChatFormat
-from torchtitan_rl_ft.task.data.thinking import Thinking
-from torchtitan_rl_ft.task.data.tool_calls import new_call
+from torchtitan_rl_ft.task.chat.chat_template import ChatTemplate
+from torchtitan_rl_ft.task.chat.codec import Codec
+from torchtitan_rl_ft.task.chat.dialogue import ChatFormat
+from torchtitan_rl_ft.task.chat.thinking import Thinking
+from torchtitan_rl_ft.task.chat.tool_calls import new_call
 from torchtitan_rl_ft.task.plugins.protocols import Prompt
 from torchtitan_rl_ft.task.rewards.answers import exact_match
 

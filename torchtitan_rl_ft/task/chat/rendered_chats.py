@@ -8,7 +8,7 @@ from typing import Any
 
 from tokenizers import Tokenizer
 
-from torchtitan_rl_ft.task.data.chat_template import ChatTemplate
+from torchtitan_rl_ft.task.chat.chat_template import ChatTemplate
 
 _TAG = r"<[^<>\s]+>|\[[^][\s]+\]"
 

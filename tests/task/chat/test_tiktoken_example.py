@@ -9,7 +9,7 @@ import pytest
 
 from torchtitan_rl_ft.models.files import check_tokenizer
 from torchtitan_rl_ft.models.hf_config import ModelConfigError
-from torchtitan_rl_ft.task.data.codec import Codec
+from torchtitan_rl_ft.task.chat.codec import Codec
 
 pytestmark = pytest.mark.extended
 

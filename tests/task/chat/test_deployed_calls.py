@@ -6,8 +6,8 @@ import random
 
 import pytest
 
-from torchtitan_rl_ft.task.data.call_tokens import CALL_TOKENS
-from torchtitan_rl_ft.task.data.tool_calls import parse_reply
+from torchtitan_rl_ft.task.chat.call_tokens import CALL_TOKENS
+from torchtitan_rl_ft.task.chat.tool_calls import parse_reply
 
 pytestmark = pytest.mark.extended
 

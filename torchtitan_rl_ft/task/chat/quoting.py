@@ -16,7 +16,7 @@ from collections.abc import Iterator
 
 from tokenizers import Encoding, Tokenizer
 
-from torchtitan_rl_ft.task.data.codec import Codec
+from torchtitan_rl_ft.task.chat.codec import Codec
 
 _KEY = secrets.token_hex(8)  # never reaches the model or an environment
 _QUOTED = re.compile(f"Q{_KEY}([0-9a-f]+)Q")

@@ -9,8 +9,8 @@ from tokenizers.processors import TemplateProcessing
 
 from torchtitan_rl_ft.models.hf_config import ModelConfigError
 from torchtitan_rl_ft.models.tokenizer import load_tokenizer
-from torchtitan_rl_ft.task.data.chat_template import ChatTemplate
-from torchtitan_rl_ft.task.data.codec import Codec
+from torchtitan_rl_ft.task.chat.chat_template import ChatTemplate
+from torchtitan_rl_ft.task.chat.codec import Codec
 
 TEXT = "less   12 cafe\u0301 <new> <other> </answer> user"
 ID = byte_tokenizer().token_to_id

@@ -16,9 +16,9 @@ from typing import Any
 
 from tokenizers import Tokenizer
 
-from torchtitan_rl_ft.task.data.chat_template import ChatTemplate
-from torchtitan_rl_ft.task.data.stop_strings import decode
-from torchtitan_rl_ft.task.data.thinking import END_TAGS, Thinking
+from torchtitan_rl_ft.task.chat.chat_template import ChatTemplate
+from torchtitan_rl_ft.task.chat.stop_strings import decode
+from torchtitan_rl_ft.task.chat.thinking import END_TAGS, Thinking
 
 _TAG_TOKENS = 16
 """This many tokens hold a start tag and the white space after it."""

@@ -13,11 +13,11 @@ from collections.abc import Collection, Mapping
 from typing import Any, Literal
 
 from torchtitan_rl_ft.base.limits import MAX_CALL_DEPTH
-from torchtitan_rl_ft.task.data.call_tokens import CALL_TOKENS, TokenForm
-from torchtitan_rl_ft.task.data.gemma_calls import read_gemma
+from torchtitan_rl_ft.task.chat.call_tokens import CALL_TOKENS, TokenForm
+from torchtitan_rl_ft.task.chat.gemma_calls import read_gemma
+from torchtitan_rl_ft.task.chat.thinking import END_TAGS, THINK, Thinking
+from torchtitan_rl_ft.task.chat.xml_calls import FUNCTION, read_function, read_glm
 from torchtitan_rl_ft.task.data.records import excerpt
-from torchtitan_rl_ft.task.data.thinking import END_TAGS, THINK, Thinking
-from torchtitan_rl_ft.task.data.xml_calls import FUNCTION, read_function, read_glm
 
 CallForm = Literal["tagged", "xml", "bare", "mistral", "loose mistral"] | TokenForm
 """Qwen writes a call as JSON or XML between tags, Llama as a reply that starts with JSON, and

@@ -12,12 +12,12 @@ from tokenizers import AddedToken, Tokenizer, models, normalizers, pre_tokenizer
 
 from torchtitan_rl_ft.config.sections import Sections
 from torchtitan_rl_ft.models.tiny import make_tiny_model
-from torchtitan_rl_ft.task.data.chat_template import ChatTemplate
-from torchtitan_rl_ft.task.data.codec import Codec
-from torchtitan_rl_ft.task.data.dialogue import ChatFormat
+from torchtitan_rl_ft.task.chat.chat_template import ChatTemplate
+from torchtitan_rl_ft.task.chat.codec import Codec
+from torchtitan_rl_ft.task.chat.dialogue import ChatFormat
+from torchtitan_rl_ft.task.chat.quoting import Quoter
+from torchtitan_rl_ft.task.chat.tool_calls import new_call
 from torchtitan_rl_ft.task.data.prompt_source import DatasetSource
-from torchtitan_rl_ft.task.data.quoting import Quoter
-from torchtitan_rl_ft.task.data.tool_calls import new_call
 from torchtitan_rl_ft.task.plugins.protocols import PluginContext, Prompt
 
 BARE = "{{ tools | tojson if tools }}" + CHATML.replace(

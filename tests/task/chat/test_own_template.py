@@ -15,8 +15,8 @@ from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.job.model_identity import record_model
 from torchtitan_rl_ft.job.resuming import require_same_model
 from torchtitan_rl_ft.job.setup import prepare_model
-from torchtitan_rl_ft.task.data.chat_template import ChatTemplate
-from torchtitan_rl_ft.task.data.codec import Codec
+from torchtitan_rl_ft.task.chat.chat_template import ChatTemplate
+from torchtitan_rl_ft.task.chat.codec import Codec
 
 OWN = "{% for m in messages[::1] %}\né/{{ m.role }}\n{{ m.content }}<fill>{% endfor %}\n>\n"
 ASKED, EXPECTED = [{"role": "user", "content": "Why?"}], "é/user\nWhy?<fill>>"
