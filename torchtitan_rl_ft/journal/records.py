@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import hashlib
 import json
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from dataclasses import asdict, dataclass
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import asdict, dataclass, replace
 from enum import StrEnum
 from typing import Any, BinaryIO, NamedTuple
 
@@ -13,6 +13,15 @@ import msgspec
 import numpy as np
 
 from torchtitan_rl_ft.base.version import Version
+from torchtitan_rl_ft.journal.batch_records import (
+    PLACE_ARRAYS,
+    RECORD_KEYS,
+    BatchRecords,
+    Place,
+    in_memory,
+)
+from torchtitan_rl_ft.models.token_records.kind import name_of
+from torchtitan_rl_ft.models.token_records.rows import Records
 
 BATCH_FORMAT = 1
 
@@ -37,6 +46,7 @@ LOSS_DIVISOR = "loss_divisor"  # in `meta`, if each sample's loss is divided by 
 OPTIONAL_ARRAYS: dict[str, Any] = {
     "episode_of": np.int32,  # [N] ascending from 0; absent if each episode has one row
     TEACHER_LOGPROBS: np.float32,  # [T] 0 where not sampled; absent without a teacher
+    **dict.fromkeys(PLACE_ARRAYS, np.int64),  # [N] absent if the tokens have no records
 }
 KNOWN_ARRAYS = ARRAYS | OPTIONAL_ARRAYS
 PER_TOKEN = ("tokens", "logprobs", "loss_mask", "versions", "weights", TEACHER_LOGPROBS)
@@ -65,6 +75,7 @@ class SealedBatch:
     batch_id: int
     arrays: dict[str, np.ndarray]
     meta: dict[str, Any]  # JSON: reward/mean, reward/std, policy_age/mean, dropped_groups, ...
+    stored_records: BatchRecords | None = None  # set by whoever has fetched the batch
 
     @property
     def n_samples(self) -> int:
@@ -92,6 +103,56 @@ class SealedBatch:
         if total and LOSS_DIVISOR in self.meta:
             return self.episodes_in(samples) / self.episodes_in()
         return total
+
+    def has_records(self, name: str) -> bool:
+        """Whether the batch has records of this kind. If so, every token that the kind covers has
+        its record, except in a sample without a sampled token. A batch lacks a kind if the job that
+        sealed it did not need that."""
+        return name in map(name_of, self.meta.get(RECORD_KEYS, ()))
+
+    def record_places(self, samples: Iterable[int]) -> list[Place]:
+        if RECORD_KEYS not in self.meta:
+            return []
+        columns = [self.arrays[name] for name in ("group_ids", *PLACE_ARRAYS)]
+        return [Place(*(int(column[i]) for column in columns)) for i in samples]
+
+    def load_records(self, samples: Iterable[int]) -> None:
+        """Fetch the records of these samples in few requests, unless the batch has none. Raises
+        RecordsCorrupt, and the errors of the batch's source."""
+        if places := self.record_places(samples):
+            assert self.stored_records is not None
+            self.stored_records.load(places)
+
+    def sample_records(self, name: str, sample: int) -> Records:
+        """One row for each token of a sample, from the first of its prompt on, without a copy.
+        Fetches them if need be."""
+        assert self.stored_records is not None
+        return self.stored_records.of(self.record_places([sample])[0], name)
+
+    def records(self, name: str, tokens: np.ndarray) -> Records:
+        """One row for each of `tokens`, which are indices in the batch's token arrays. Fetches
+        them if need be."""
+        if not len(tokens):
+            return self.sample_records(name, 0).between(0, 0)
+        offsets = self.arrays["sample_offsets"]
+        samples = np.searchsorted(offsets, tokens, side="right") - 1
+        self.load_records(np.unique(samples))
+        breaks = np.flatnonzero((np.diff(tokens) != 1) | (np.diff(samples) != 0)) + 1
+        runs = []
+        for first, end in zip([0, *breaks], [*breaks, len(tokens)], strict=True):
+            start = tokens[first] - offsets[samples[first]]
+            own = self.sample_records(name, samples[first])
+            runs.append(own.between(start, start + end - first))
+        return Records.joined(runs)
+
+    def with_records(self, samples: Sequence[dict[str, Records]]) -> SealedBatch:
+        """A copy that holds these records in memory: each sample's, by the name of the kind."""
+        for own, tokens in zip(samples, self.lengths(), strict=True):
+            if own.keys() != samples[0].keys() or any(len(r) != tokens for r in own.values()):
+                raise ValueError("each sample needs a row of every kind for each of its tokens")
+        arrays, stored = in_memory(self.arrays["group_ids"], samples)
+        meta = self.meta | {RECORD_KEYS: sorted(samples[0])}
+        return replace(self, arrays=self.arrays | arrays, meta=meta, stored_records=stored)
 
     def streamed(self) -> StreamedBatch:
         sizes = {name: len(self.arrays[name]) for name in KNOWN_ARRAYS if name in self.arrays}

@@ -10,5 +10,6 @@ Tensor parallelism needs TorchTitan's own decoder. For a variant of that, copy
 `families/qwen2.py` and list it in `FAMILIES` (`families/__init__.py`).
 
 `platform/` has the patches of libraries, and `images/` says how text and token ids name an image.
+`token_records/` has what engines report about a token besides its log-prob.
 This part may use only `base`.
 """

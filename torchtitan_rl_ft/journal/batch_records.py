@@ -1,0 +1,109 @@
+"""Reads the records of a sealed batch, which stay in the files of its prompt groups.
+
+They can be many times as large as the batch, so a trainer fetches only those of its own samples.
+The batch has a checksum for each sample's records, so its digest covers them too.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import NamedTuple
+
+import numpy as np
+import xxhash
+
+from torchtitan_rl_ft.journal.token_records import SampleRecords, Track
+from torchtitan_rl_ft.models.token_records.kind import name_of
+from torchtitan_rl_ft.models.token_records.rows import Records
+
+RECORD_KEYS = "record_keys"
+"""In the `meta` of a batch or a group that has records: the `RecordKind.key` of each kind."""
+
+PLACE_ARRAYS = ("record_files", "record_starts", "record_sizes", "record_checksums")
+"""The arrays [N] of a batch or a group that give, with the group's id, each sample's `Place`."""
+
+READ_BYTES = 16 << 20
+"""The most that is read at once, unless a single sample has more."""
+
+
+class RecordsCorrupt(Exception):
+    """Records do not match their checksum."""
+
+
+class Place(NamedTuple):
+    """Where the bytes of one sample's records are."""
+
+    group_id: int
+    file: int
+    start: int
+    size: int
+    checksum: int
+
+    def decode(self, data: bytes | memoryview) -> SampleRecords:
+        """Raises RecordsCorrupt."""
+        if checksum([data]) != self.checksum:
+            raise RecordsCorrupt(f"the records of group {self.group_id} are damaged")
+        return SampleRecords.frombytes(data)
+
+
+Read = Callable[[Sequence[Place]], bytes | memoryview]
+"""Returns the bytes at these places, one after the other."""
+
+
+def checksum(buffers: Iterable[bytes | memoryview]) -> int:
+    """It has 63 bits, to fit into an int64."""
+    state = xxhash.xxh3_64()
+    for buffer in buffers:
+        state.update(buffer)
+    return state.intdigest() >> 1
+
+
+def in_reads(places: Iterable[Place]) -> Iterator[list[Place]]:
+    """Divide `places` into lists of at most READ_BYTES."""
+    some, size = [], 0
+    for place in places:
+        if some and size + place.size > READ_BYTES:
+            yield some
+            some, size = [], 0
+        some.append(place)
+        size += place.size
+    if some:
+        yield some
+
+
+class BatchRecords:
+    """Keeps the records that it has read. Each sample's tracks begin at its first token."""
+
+    def __init__(self, read: Read) -> None:
+        self.read = read
+        self._known: dict[Place, SampleRecords] = {}
+
+    def load(self, places: Iterable[Place]) -> None:
+        """Raises RecordsCorrupt, and the errors of `read`."""
+        for some in in_reads(p for p in dict.fromkeys(places) if p not in self._known):
+            data, at = memoryview(self.read(some)), 0
+            for place in some:
+                self._known[place] = place.decode(data[at : at + place.size])
+                at += place.size
+
+    def of(self, place: Place, name: str) -> Records:
+        self.load([place])
+        (track,) = (t for key, t in self._known[place].tracks.items() if name_of(key) == name)
+        return track.joined()
+
+
+def in_memory(
+    group_ids: np.ndarray, samples: Sequence[dict[str, Records]]
+) -> tuple[dict[str, np.ndarray], BatchRecords]:
+    """Return the PLACE_ARRAYS and the records for a batch that no journal has stored."""
+    blobs = [SampleRecords({k: Track.of(r) for k, r in own.items()}).tobytes() for own in samples]
+    places = [
+        Place(int(group_id), file, 0, len(blob), checksum([blob]))
+        for file, (group_id, blob) in enumerate(zip(group_ids, blobs, strict=True))
+    ]
+    return place_arrays(places), BatchRecords(lambda some: b"".join(blobs[p.file] for p in some))
+
+
+def place_arrays(places: Sequence[Place]) -> dict[str, np.ndarray]:
+    columns = np.array(places, np.int64).reshape(-1, len(Place._fields)).T[1:]
+    return {name: column.copy() for name, column in zip(PLACE_ARRAYS, columns, strict=True)}
