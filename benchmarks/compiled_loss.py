@@ -17,8 +17,8 @@ from benchmarks.loss_memory import VOCAB
 from benchmarks.report import Aim, finish, options
 
 from torchtitan_rl_ft.models.platform.compiling import any_length
+from torchtitan_rl_ft.trainer.losses.micro_batch import CHANNELS
 from torchtitan_rl_ft.trainer.losses.policy_loss import PolicyLoss
-from torchtitan_rl_ft.trainer.losses.rows import CHANNELS
 from torchtitan_rl_ft.trainer.titan import CompileConfig
 
 

@@ -65,7 +65,7 @@ def random_batch(prompt: int, answers: np.ndarray, samples_per_prompt: int = 1) 
 
 def batcher(rows: int) -> MicroBatcher:
     """As a trainer with FlexAttention builds it."""
-    return MicroBatcher(rows=rows, seq_len=SEQ_LEN, multiple=128, shortest=256)
+    return MicroBatcher(full_samples=rows, seq_len=SEQ_LEN, multiple=128, shortest=256)
 
 
 def peak_bytes() -> int:

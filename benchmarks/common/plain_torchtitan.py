@@ -43,7 +43,7 @@ class SameRows(BaseDataLoader):
         pass
 
     def __init__(self, config: Config, *, seq_len: int, local_batch_size: int, **kwargs) -> None:
-        self._batcher = MicroBatcher(rows=local_batch_size, seq_len=seq_len, fill=False)
+        self._batcher = MicroBatcher(full_samples=local_batch_size, seq_len=seq_len, fill=False)
 
     def __iter__(self):
         groups, samples, longest = SHAPE

@@ -123,7 +123,7 @@ def episodes(r: Result) -> list[str]:
         calls and reward are means per episode. An episode is skipped if its advantage is 0.""",
         tables(stored_runs(r.figures))["speed"],
         """The task favours us: most of an episode is a prompt that all episodes share. We compute
-        it once per packed row, and TRL once per episode. TRL also generates a second reply in full
+        it once per micro-batch, and TRL once per episode. TRL also generates a second reply in full
         before it cuts it to the episode's limit. This ratio does not predict a GPU's either.""",
     ]
 

@@ -14,7 +14,7 @@ from torch.distributed.tensor.debug import _clear_sharding_prop_cache
 
 from torchtitan_rl_ft.config_registry import base
 from torchtitan_rl_ft.models.platform import torchtitan_cpu
-from torchtitan_rl_ft.trainer.context_parallel.layout import GroupLayout, with_split_rows
+from torchtitan_rl_ft.trainer.context_parallel.layout import GroupLayout, with_split_context
 from torchtitan_rl_ft.trainer.model_spec import build_model_spec
 from torchtitan_rl_ft.trainer.titan import ParallelDims, dist_utils
 
@@ -40,7 +40,7 @@ def config_of(model: Path, seq_len: int, **parallelism: Any) -> Any:
     config.training.seq_len, config.training.mixed_precision_param = seq_len, "float32"
     for name, value in parallelism.items():
         setattr(config.parallelism, name, value)
-    return with_split_rows(config)
+    return with_split_context(config)
 
 
 def build(config: Any, **options: Any) -> tuple[Any, GroupLayout]:

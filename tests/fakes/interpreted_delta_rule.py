@@ -42,10 +42,10 @@ def main(folder):
     model.layers["0"].linear_attn.A_log.data.fill_(-3)  # the state lasts beyond a chunk
     SelectiveAC.Config().build(dump_folder="").apply(model.model)
     layer, ends = model.layers["0"], torch.tensor([70] * 70 + [136] * 66)
-    row, hidden = model.packed_row(ends, torch.arange(136), 136), torch.randn(1, 136, 64)
+    row, hidden = model.packing(ends, torch.arange(136), 136), torch.randn(1, 136, 64)
 
     def results():
-        output = layer(hidden, position_embeddings=None, row=row)
+        output = layer(hidden, position_embeddings=None, packing=row)
         return output - hidden, *torch.autograd.grad(output.square().sum(), layer.parameters())
 
     expected = results()

@@ -19,7 +19,7 @@ from wrapped_models import make_wrapped, released_class
 
 from torchtitan_rl_ft.models.families import read_architecture
 from torchtitan_rl_ft.trainer.losses.packed_loss import packed_loss
-from torchtitan_rl_ft.trainer.losses.packing import pack, plan_rows
+from torchtitan_rl_ft.trainer.losses.packing import pack, plan_micro_batches
 from torchtitan_rl_ft.trainer.losses.policy_loss import PolicyLoss
 from torchtitan_rl_ft.trainer.losses.reference import load_hf_weights
 from torchtitan_rl_ft.trainer.titan import dist_utils
@@ -47,7 +47,7 @@ def layouts_of(folder):
 def rows_of(count):
     """With more than two, the last rank has only padding, and still serves the others' tokens."""
     shares = np.array_split(np.arange(len(SAMPLES)), max(2, count - 1))
-    rows = [pack(BATCH, plan_rows(BATCH, share, 256)[0], 256) for share in shares]
+    rows = [pack(BATCH, plan_micro_batches(BATCH, share, 256)[0], 256) for share in shares]
     return [*rows, pack(BATCH, [], 16)][:count]
 
 

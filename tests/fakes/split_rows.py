@@ -28,14 +28,14 @@ from wrapped_models import CONFIGS, make_wrapped
 
 from torchtitan_rl_ft.models.platform import compiling
 from torchtitan_rl_ft.models.tiny import TinySpec, make_tiny_model
-from torchtitan_rl_ft.trainer.losses.logprobs import row_logprobs
+from torchtitan_rl_ft.trainer.losses.logprobs import packed_logprobs
+from torchtitan_rl_ft.trainer.losses.micro_batch import OLD_LOGPROB, REFERENCE_LOGPROB
 from torchtitan_rl_ft.trainer.losses.packed_loss import packed_loss
 from torchtitan_rl_ft.trainer.losses.packing import Branch, pack
 from torchtitan_rl_ft.trainer.losses.policy_loss import PolicyLoss
 from torchtitan_rl_ft.trainer.losses.reference import load_hf_weights
-from torchtitan_rl_ft.trainer.losses.row_shapes import build_batcher
-from torchtitan_rl_ft.trainer.losses.rows import OLD_LOGPROB, REFERENCE_LOGPROB
-from torchtitan_rl_ft.trainer.losses.warm_up import warm_up_rows
+from torchtitan_rl_ft.trainer.losses.shapes import build_batcher
+from torchtitan_rl_ft.trainer.losses.warm_up import warm_up_micro_batches
 from torchtitan_rl_ft.trainer.titan import dist_utils, full_dtensor
 
 CHECKPOINTING = {"none": None, "full": FullAC.Config(), "selective": SelectiveAC.Config()}
@@ -59,9 +59,9 @@ def make(folder, name):
 def rows_of(batcher):
     """A tree with shared prompts, a row whose only answer token is on one rank, and padding."""
     rows = [
-        pack(BATCH, BRANCHES, batcher.row_length(ROW.n_tokens + 130)),
-        pack(BATCH, [Branch(0, 0)], batcher.row_length(1)),
-        pack(BATCH, [], batcher.row_length(0)),
+        pack(BATCH, BRANCHES, batcher.padded_length(ROW.n_tokens + 130)),
+        pack(BATCH, [Branch(0, 0)], batcher.padded_length(1)),
+        pack(BATCH, [], batcher.padded_length(0)),
     ]
     for row in rows:
         row.labels_BAC[0, :, REFERENCE_LOGPROB] = torch.from_numpy(np.sin(row.tokens_A) - 3)
@@ -72,7 +72,7 @@ def rows_of(batcher):
 def results(model, loss, rows, placed=lambda row: row):
     found = {"loss": [], "logprobs": [], "stats": [], "logprobs without gradients": []}
     for row in map(placed, rows):
-        alone = row_logprobs(model, row, row.labels_BAC, loss.recorder)
+        alone = packed_logprobs(model, row, row.labels_BAC, loss.recorder)
         value = packed_loss(model, loss, row, row.labels_BAC, chunk_tokens=32)
         if torch.is_grad_enabled():
             value.backward()
@@ -122,7 +122,7 @@ def errors(folder, case):
         with dist_utils.get_spmd_context(parallel_dims=layout)():
             if case.flex or case.compiler:
                 with compiling.any_length():
-                    results(model, loss, warm_up_rows(batcher, 512))
+                    results(model, loss, warm_up_micro_batches(batcher, 512))
                 model.zero_grad()
             graphs = counters["stats"]["unique_graphs"]
             found = results(model, loss, rows, placed)

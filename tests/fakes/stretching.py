@@ -166,7 +166,7 @@ _PATCHES = {
         m.Uploader, "write", "publish", list
     ),
     "torchtitan_rl_ft.trainer.publishing.weight_files": _patch_files,
-    "torchtitan_rl_ft.trainer.losses.logprobs": lambda m: _slow(m, "row_logprobs", "score"),
+    "torchtitan_rl_ft.trainer.losses.logprobs": lambda m: _slow(m, "packed_logprobs", "score"),
     "torchtitan_rl_ft.trainer.replica.state_transport": _patch_heals,
     "torchtitan_rl_ft.trainer.step.attempt": lambda m: _before(
         m.Attempt, "accumulate", _count_rows

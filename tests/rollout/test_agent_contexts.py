@@ -19,7 +19,7 @@ from torchtitan_rl_ft.journal.samples import Sample
 from torchtitan_rl_ft.journal.views import prefix_views
 from torchtitan_rl_ft.rollout.observations import MAX_FUTILE_REQUESTS
 from torchtitan_rl_ft.task.chat.codec import Codec
-from torchtitan_rl_ft.trainer.losses.packing import pack, plan_rows
+from torchtitan_rl_ft.trainer.losses.packing import pack, plan_micro_batches
 
 QWEN = (Path(__file__).parents[2] / "benchmarks/episodes/thinking.jinja").read_text()
 QWEN = QWEN.replace("<|im_start|>", "<|open|>").replace("<|im_end|>", "<|close|>")
@@ -156,7 +156,7 @@ async def test_each_context_is_what_the_chat_template_gives(tmp_path, template):
     own = np.flatnonzero(batch.arrays["episode_of"] == 0)
     sequences = [rows(batch)[i] for i in own]
     (order,) = prefix_views(batch, own, 1)
-    (branches,) = plan_rows(batch, order, 10**5)
+    (branches,) = plan_micro_batches(batch, order, 10**5)
     prefixes = {tuple(row[:n]) for row in sequences for n in range(1, len(row))}
     assert pack(batch, branches, 10**5).n_tokens == len(prefixes) < 0.7 * sum(map(len, sequences))
 

@@ -39,7 +39,7 @@ class Bigram:
         self.model_parts, self.frozen = [self.model], {"offset": torch.zeros(VOCAB)}
         self.dp, self.device = DataParallel(), torch.device("cpu")
         self.loss_fn = config.loss.build()
-        self.batcher = MicroBatcher(rows=4, seq_len=32, fill=False)
+        self.batcher = MicroBatcher(full_samples=4, seq_len=32, fill=False)
         groups = default_adamw(**adamw).param_groups
         settings = RLOptimizers.Config(param_groups=groups, implementation="for-loop")
         self.optimizers = settings.build(model_parts=self.model_parts)
@@ -54,9 +54,9 @@ class Bigram:
         pass
 
     def forward_backward(self, rows):
-        return self.run_row(rows, self.loss_fn)
+        return self.run_micro_batch(rows, self.loss_fn)
 
-    def run_row(self, row, loss_fn):
+    def run_micro_batch(self, row, loss_fn):
         logits = self.model(row.input_BS)[:, row.predictors_A] + self.frozen["offset"]
         loss, _ = loss_fn(logits, row.labels_BAC)
         if torch.is_grad_enabled():
@@ -66,7 +66,7 @@ class Bigram:
     @torch.no_grad()
     def logprobs(self, row):
         recorder = PolicyLoss(PolicyLoss.Config(record=True))
-        self.run_row(row, recorder)
+        self.run_micro_batch(row, recorder)
         return recorder.take_logprobs()
 
     def clip_grad_norm(self, max_norm=None):

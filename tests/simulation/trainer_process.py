@@ -177,7 +177,11 @@ class Model(Bigram):
     def __init__(self, config, process):
         self.process, self.world = process, process.world
         super().__init__(config, self.world.scenario.rate, **self.world.scenario.adamw)
-        self.batcher.rows, self.seeded, self.inner_step = self.world.scenario.rows, False, None
+        self.batcher.full_samples, self.seeded, self.inner_step = (
+            self.world.scenario.rows,
+            False,
+            None,
+        )
         self.memory = MemorySaver(self.world.job, self.abandon_pass)
         self.memory.applied_to(config)
         # It travels with the optimizer's state, and tells the oracle which inner steps that holds.
@@ -213,17 +217,17 @@ class Model(Bigram):
         self.world.faults.after_pass(self.process, rows, bias.grad)
         return loss
 
-    def run_row(self, row, loss_fn):
+    def run_micro_batch(self, row, loss_fn):
         assert not self.process.offloaded, "a pass ran while the engines had the device"
         self.process.passes_in_silence += 1
         assert self.process.passes_in_silence == 1, "the hang detector saw no progress"
-        loss = self.memory.run(row, self.batcher, lambda: self._run_row(row, loss_fn))
+        loss = self.memory.run(row, self.batcher, lambda: self._run_micro_batch(row, loss_fn))
         self.process.at("pass done")
         return loss
 
-    def _run_row(self, row, loss_fn):
+    def _run_micro_batch(self, row, loss_fn):
         self.process.spend("pass", 1.0 if torch.is_grad_enabled() else 0.1)
-        loss = super().run_row(row, loss_fn)
+        loss = super().run_micro_batch(row, loss_fn)
         if self.world.faults.lacks_memory(self.process, row.n_tokens):
             self.process.passes_in_silence = 0
             raise torch.OutOfMemoryError("CUDA out of memory")

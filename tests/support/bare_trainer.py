@@ -26,7 +26,7 @@ def warmed_up(model, loss, *, compiled=True, on_phase=lambda phase: None, **attr
         replay=None,
         _towers=[SimpleNamespace(with_features=lambda row: row, forget_images=lambda: None)],
         _memory=SimpleNamespace(run=lambda row, batcher, compute: compute(), chunk_tokens=1024),
-        batcher=MicroBatcher(rows=1, seq_len=64, shortest=16),
+        batcher=MicroBatcher(full_samples=1, seq_len=64, shortest=16),
     )
     vars(trainer).update(attributes)
     trainer.config.compile.enable = compiled

@@ -1,4 +1,4 @@
-"""A packed row, and a model's gradients on it."""
+"""A micro-batch, and a model's gradients on it."""
 
 from types import SimpleNamespace
 
@@ -10,7 +10,7 @@ from torchtitan.models.common.attention import FlexAttention
 
 from torchtitan_rl_ft.journal.views import prefix_views
 from torchtitan_rl_ft.trainer.losses.packed_loss import packed_loss
-from torchtitan_rl_ft.trainer.losses.packing import pack, plan_rows
+from torchtitan_rl_ft.trainer.losses.packing import pack, plan_micro_batches
 from torchtitan_rl_ft.trainer.losses.policy_loss import PolicyLoss
 from torchtitan_rl_ft.trainer.losses.reference import load_hf_weights
 from torchtitan_rl_ft.trainer.model_spec import build_model_spec
@@ -28,7 +28,7 @@ def samples():
 
 SAMPLES = samples()
 BATCH = sealed(SAMPLES)
-(BRANCHES,) = plan_rows(BATCH, prefix_views(BATCH, np.arange(len(SAMPLES)), 1)[0], 256)
+(BRANCHES,) = plan_micro_batches(BATCH, prefix_views(BATCH, np.arange(len(SAMPLES)), 1)[0], 256)
 ROW = pack(BATCH, BRANCHES, 256)
 
 

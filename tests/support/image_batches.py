@@ -11,7 +11,7 @@ from torchtitan_rl_ft.journal.views import prefix_views
 from torchtitan_rl_ft.models.images.marks import Mark, digest_of
 from torchtitan_rl_ft.models.images.packs import PackWriter
 from torchtitan_rl_ft.models.vision import vision_of
-from torchtitan_rl_ft.trainer.losses.packing import pack, plan_rows, round_up
+from torchtitan_rl_ft.trainer.losses.packing import pack, plan_micro_batches, round_up
 
 PICTURES = WIDE, OTHER, TALL = picture(0, 43, 21), picture(1, 43, 21), picture(2, 17, 50)
 PROMPTS = [(WIDE, "Why?"), (OTHER, "Why?"), (WIDE, "or", TALL), ("Is", TALL, WIDE, "?"), ("Why?",)]
@@ -42,7 +42,7 @@ class ImageBatch:
             samples.append((ids, response, (-0.9) ** i, logprobs))
         self.batch = sealed(samples)
         (order,) = prefix_views(self.batch, np.arange(len(samples)), 1)
-        (branches,) = plan_rows(self.batch, order, 1024)
+        (branches,) = plan_micro_batches(self.batch, order, 1024)
         length = round_up(pack(self.batch, branches, 1024).n_tokens + 1, 8)
         self.row = pack(self.batch, branches, length)
 

@@ -1,4 +1,4 @@
-"""A batch of prompt groups, its packed rows, and a model to compute them."""
+"""A batch of prompt groups, its micro-batches, and a model to compute them."""
 
 import numpy as np
 import torch
@@ -28,7 +28,9 @@ BATCH = grouped_batch()
 def packed(batch, capacity, fixed=False):
     (samples,) = prefix_views(batch, np.arange(batch.n_samples), 1)
     return list(
-        MicroBatcher(rows=1, seq_len=capacity, multiple=1, fixed=fixed).split(batch, [samples], 0)
+        MicroBatcher(full_samples=1, seq_len=capacity, multiple=1, fixed=fixed).split(
+            batch, [samples], 0
+        )
     )
 
 

@@ -1,4 +1,4 @@
-"""Real trainers on packed rows, and their comparison with padded rows."""
+"""Real trainers on micro-batches, and their comparison with padded rows."""
 
 import numpy as np
 import pytest
@@ -10,9 +10,14 @@ from trainer_results import TRAINED, gradient, trained
 from trainer_run import TrainerRun
 
 from torchtitan_rl_ft.models.tiny import TinySpec, make_tiny_model
+from torchtitan_rl_ft.trainer.losses.micro_batch import (
+    INFERENCE_LOGPROB,
+    SAMPLE_LOG_RATIO,
+    TARGET,
+    WEIGHT,
+)
 from torchtitan_rl_ft.trainer.losses.policy_loss import PolicyLoss
 from torchtitan_rl_ft.trainer.losses.reference import load_hf_weights
-from torchtitan_rl_ft.trainer.losses.rows import INFERENCE_LOGPROB, SAMPLE_LOG_RATIO, TARGET, WEIGHT
 from torchtitan_rl_ft.trainer.model_spec import build_model_spec
 
 # Three samples on four ranks: one view is empty, and the ranks have different numbers of chunks.

@@ -1,4 +1,4 @@
-"""One padded row per sample: the plain layout that packed rows are compared with."""
+"""One padded row per sample: the plain layout that micro-batches are compared with."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import torch
 from torchtitan.components.loss import IGNORE_INDEX
 
 from torchtitan_rl_ft.journal.records import SealedBatch
-from torchtitan_rl_ft.trainer.losses.rows import CHANNELS, TARGET, token_labels
+from torchtitan_rl_ft.trainer.losses.micro_batch import CHANNELS, TARGET, token_labels
 
 
 @dataclass(frozen=True)

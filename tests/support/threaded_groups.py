@@ -16,7 +16,7 @@ from torchtitan_rl_ft.config.planning.host_copies import CopyUses
 from torchtitan_rl_ft.journal.records import digest
 from torchtitan_rl_ft.trainer.builder import build_loop
 from torchtitan_rl_ft.trainer.group_link import GroupLink
-from torchtitan_rl_ft.trainer.losses.rows import ADVANTAGE
+from torchtitan_rl_ft.trainer.losses.micro_batch import ADVANTAGE
 from torchtitan_rl_ft.trainer.replica.group import Heal, Quorum, ReplicaGroup
 from torchtitan_rl_ft.trainer.replica.peers import Peers
 from torchtitan_rl_ft.trainer.rl_trainer import Config

@@ -54,7 +54,7 @@ def training_pass(batch, origins, logprob=RIGHT, limit=LIMIT):
     gaps = EngineGaps(lambda: limit, 1.0)
     gaps.begin("key", batch, origins)
     samples = np.setdiff1d(np.arange(batch.n_samples), without_gradient(batch))
-    for rows in MicroBatcher(rows=2, seq_len=2048).split(batch, [samples], 0):
+    for rows in MicroBatcher(full_samples=2, seq_len=2048).split(batch, [samples], 0):
         gaps.record(rows, torch.full((len(rows.tokens_A),), logprob))
     gaps.objection({COLUMNS: gaps.row()})
     return gaps

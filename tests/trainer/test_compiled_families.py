@@ -22,7 +22,7 @@ from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.models.platform import compiling
 from torchtitan_rl_ft.trainer.lora import Adapter
 from torchtitan_rl_ft.trainer.losses.batching import MicroBatcher
-from torchtitan_rl_ft.trainer.losses.packing import pack, plan_rows
+from torchtitan_rl_ft.trainer.losses.packing import pack, plan_micro_batches
 from torchtitan_rl_ft.trainer.losses.policy_loss import PolicyLoss
 from torchtitan_rl_ft.trainer.losses.reference import ReferencePolicy
 
@@ -34,7 +34,7 @@ pytestmark = [
 
 
 def row_of(samples, length):
-    return pack(BATCH, plan_rows(BATCH, np.array(samples), length)[0], length)
+    return pack(BATCH, plan_micro_batches(BATCH, np.array(samples), length)[0], length)
 
 
 ROWS = [ROW, pack(BATCH, [], 16), row_of([0], 24), row_of([7, 9], 64), pack(BATCH, BRANCHES, 520)]
@@ -66,13 +66,13 @@ def trainer_of(folder, compiled, checkpointing=None, lora=False, on_flex=False, 
             base.norm.weight.add_(0.1)
         parts["_reference"] = ReferencePolicy(base, contextlib.nullcontext, loss.recorder, adapter)
     if on_flex:
-        parts["batcher"] = MicroBatcher(rows=1, seq_len=512, multiple=128, shortest=256)
+        parts["batcher"] = MicroBatcher(full_samples=1, seq_len=512, multiple=128, shortest=256)
     return warmed_up(model, loss, **parts)
 
 
 def results(trainer, rows=ROWS):
     for row in rows:
-        trainer.run_row(row, trainer.loss_fn)
+        trainer.run_micro_batch(row, trainer.loss_fn)
     named = trainer.model_parts[0].named_parameters()
     return {n: p.grad for n, p in named if p.requires_grad} | {"": trainer.loss_fn.take_stats()}
 

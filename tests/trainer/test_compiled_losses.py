@@ -6,8 +6,8 @@ from torch._dynamo.testing import CompileCounter
 from torchtitan.distributed.spmd_types import current_spmd_mesh
 
 from torchtitan_rl_ft.models.platform import compiling
+from torchtitan_rl_ft.trainer.losses.micro_batch import CHANNELS
 from torchtitan_rl_ft.trainer.losses.policy_loss import PolicyLoss
-from torchtitan_rl_ft.trainer.losses.rows import CHANNELS
 
 
 @pytest.mark.parametrize("function", [lambda loss: loss.fn, lambda loss: loss.recorder.fn])

@@ -6,7 +6,7 @@ import torch
 from torchtitan_rl_ft import config_registry
 from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.models.tiny import make_tiny_model
-from torchtitan_rl_ft.trainer.losses import rows
+from torchtitan_rl_ft.trainer.losses import micro_batch
 from torchtitan_rl_ft.trainer.losses.objectives import OBJECTIVES, grpo
 from torchtitan_rl_ft.trainer.losses.packed_loss import _sample_log_ratios
 
@@ -19,11 +19,14 @@ LOSSES = [f"--rl.loss={name}" for name in OBJECTIVES] + [
 @pytest.mark.parametrize("loss_key", LOSSES)
 def test_one_update_is_the_policy_gradient_with_importance_weights(tmp_path, loss_key):
     torch.manual_seed(0)
-    logits, labels = torch.randn(1, 64, 5, requires_grad=True), torch.zeros(1, 64, rows.CHANNELS)
+    logits, labels = (
+        torch.randn(1, 64, 5, requires_grad=True),
+        torch.zeros(1, 64, micro_batch.CHANNELS),
+    )
     own, noise = logits.log_softmax(-1)[0, :, 0], 0.03 * torch.randn(64).sign()
     advantages = torch.randn(16).repeat_interleave(4)
-    labels[..., rows.WEIGHT], labels[..., rows.ADVANTAGE] = 1, advantages
-    labels[..., rows.INFERENCE_LOGPROB], labels[..., rows.OLD_LOGPROB] = (
+    labels[..., micro_batch.WEIGHT], labels[..., micro_batch.ADVANTAGE] = 1, advantages
+    labels[..., micro_batch.INFERENCE_LOGPROB], labels[..., micro_batch.OLD_LOGPROB] = (
         own.detach() - noise,
         torch.nan,
     )
@@ -32,7 +35,7 @@ def test_one_update_is_the_policy_gradient_with_importance_weights(tmp_path, los
     def gradient(*keys):
         job = resolve([f"--job.dump_folder={tmp_path}", loss_key, *NARROW, *keys])
         loss = config_registry.finished(config_registry.base(), job).loss.build()
-        labels[..., rows.SAMPLE_LOG_RATIO] = _sample_log_ratios(
+        labels[..., micro_batch.SAMPLE_LOG_RATIO] = _sample_log_ratios(
             loss, own.detach(), labels[0], [4] * 16
         )
         return torch.autograd.grad(loss(logits, labels)[0], logits)[0]

@@ -1,4 +1,4 @@
-"""On packed rows with images, the trainer computes what transformers does on single samples."""
+"""On micro-batches with images, the trainer computes what transformers does on single samples."""
 
 import dataclasses
 import json
@@ -22,8 +22,8 @@ from torchtitan_rl_ft.models.hf_config import ModelConfigError
 from torchtitan_rl_ft.models.images.tokens import ImageTokens
 from torchtitan_rl_ft.trainer import frozen_tower
 from torchtitan_rl_ft.trainer.lora import Adapter
-from torchtitan_rl_ft.trainer.losses.logprobs import row_logprobs
-from torchtitan_rl_ft.trainer.losses.packing import Branch, pack, plan_rows
+from torchtitan_rl_ft.trainer.losses.logprobs import packed_logprobs
+from torchtitan_rl_ft.trainer.losses.packing import Branch, pack, plan_micro_batches
 from torchtitan_rl_ft.trainer.losses.recorder import Recorder
 from torchtitan_rl_ft.trainer.process import heartbeat
 from torchtitan_rl_ft.weights.export.adapters import write_adapter
@@ -38,7 +38,7 @@ def tower_of(folder):
 
 
 def gap(model, row, expected):
-    return (row_logprobs(model, row, row.labels_BAC, Recorder()) - expected).abs().max()
+    return (packed_logprobs(model, row, row.labels_BAC, Recorder()) - expected).abs().max()
 
 
 @pytest.mark.parametrize(
@@ -67,7 +67,7 @@ def test_log_probs_and_gradients_equal_transformers(tmp_path, family, changes, m
 def test_a_shared_prefix_does_not_end_inside_an_image(other):
     images = [ImageTokens("a" * 21, 2, 3), ImageTokens(*other), ImageTokens(*other)]
     batch = sealed([([1, 3, *x.ids(), 4 + i], [2], 1.0, [0.0]) for i, x in enumerate(images)])
-    (branches,) = plan_rows(batch, np.arange(3), 32)
+    (branches,) = plan_micro_batches(batch, np.arange(3), 32)
     assert [branch.shared for branch in branches] == [0, 2, 2 + images[1].length]
     assert pack(batch, branches, 32).images == [(2, images[0]), (9, images[1])]
 

@@ -20,8 +20,8 @@ from torchtitan_rl_ft.models.images.packs import ImageLost
 from torchtitan_rl_ft.trainer import frozen_tower
 from torchtitan_rl_ft.trainer.errors import PassTooLarge
 from torchtitan_rl_ft.trainer.image_encoder import ImageEncoder
+from torchtitan_rl_ft.trainer.losses.micro_batch import REFERENCE_LOGPROB
 from torchtitan_rl_ft.trainer.losses.packing import Branch, pack
-from torchtitan_rl_ft.trainer.losses.rows import REFERENCE_LOGPROB
 from torchtitan_rl_ft.weights.carried import carried_tensors
 from torchtitan_rl_ft.weights.export.checkpoint import export_checkpoint
 

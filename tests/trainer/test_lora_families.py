@@ -18,7 +18,7 @@ from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.job.model_identity import record_model
 from torchtitan_rl_ft.models.peft import peft_key
 from torchtitan_rl_ft.trainer.lora import Adapter
-from torchtitan_rl_ft.trainer.losses.logprobs import row_logprobs
+from torchtitan_rl_ft.trainer.losses.logprobs import packed_logprobs
 from torchtitan_rl_ft.trainer.losses.policy_loss import PolicyLoss
 from torchtitan_rl_ft.trainer.losses.recorder import Recorder
 from torchtitan_rl_ft.trainer.losses.reference import load_hf_weights
@@ -83,7 +83,7 @@ def logits_of(model):
 def assert_equal_logprobs(ours, theirs):
     targets = [token for i in ROW.samples for token in SAMPLES[i][1]]
     expected = logits_of(theirs).log_softmax(-1)[range(len(targets)), targets]
-    found = row_logprobs(ours, ROW, ROW.labels_BAC, Recorder())
+    found = packed_logprobs(ours, ROW, ROW.labels_BAC, Recorder())
     torch.testing.assert_close(found, expected, rtol=0, atol=1e-4)
     return found
 

@@ -1,4 +1,4 @@
-"""Losses and gradients of packed rows, against those that TRL's GRPOTrainer computed on the same
+"""Losses and gradients of micro-batches, against those that TRL's GRPOTrainer computed on the same
 tensors (support/record_trl.py)."""
 
 import json
@@ -11,10 +11,10 @@ from record_trl import CASES, DRIFTS, OUTPUTS, TEMPERATURE, VOCAB, engine_input
 from sealed_batches import sealed
 
 from torchtitan_rl_ft.rollout.sealing import loss_weights
+from torchtitan_rl_ft.trainer.losses.micro_batch import OLD_LOGPROB, REFERENCE_LOGPROB
 from torchtitan_rl_ft.trainer.losses.packed_loss import packed_loss
-from torchtitan_rl_ft.trainer.losses.packing import pack, plan_rows
+from torchtitan_rl_ft.trainer.losses.packing import pack, plan_micro_batches
 from torchtitan_rl_ft.trainer.losses.policy_loss import PolicyLoss, Stat
-from torchtitan_rl_ft.trainer.losses.rows import OLD_LOGPROB, REFERENCE_LOGPROB
 
 TRL = json.loads(OUTPUTS.read_text())
 LENGTHS = np.sum(TRL["response"], axis=1)
@@ -72,7 +72,10 @@ def run(model, loss, batch, *, shares=1, capacity=99, chunk_tokens=0):
     total, reference = 0.0, torch.tensor(by_token("reference")).float()
     old = torch.tensor(by_token("behaviour")).float()
     for share in range(shares):
-        for plan in [*plan_rows(batch, np.arange(share, batch.n_samples, shares), capacity), []]:
+        for plan in [
+            *plan_micro_batches(batch, np.arange(share, batch.n_samples, shares), capacity),
+            [],
+        ]:
             row = pack(batch, plan, capacity)
             row.labels_BAC[0, :, REFERENCE_LOGPROB] = reference[row.tokens_A]
             row.labels_BAC[0, :, OLD_LOGPROB] = old[row.tokens_A]

@@ -40,7 +40,7 @@ class Group:
         self.now += seconds
 
     def start(self):
-        self.batcher = MicroBatcher(rows=FULL // SAMPLE, seq_len=SAMPLE)
+        self.batcher = MicroBatcher(full_samples=FULL // SAMPLE, seq_len=SAMPLE)
         self.saver = savings.MemorySaver(self.job, lambda: None)
         config = Config(activation_checkpoint=None)
         self.checkpoints = self.saver.applied_to(config).activation_checkpoint is not None
@@ -142,7 +142,7 @@ def test_a_long_sample_waits_again_unless_the_shortage_keeps_returning(group):
     group.ranks, group.step_s, group.restart_s = 2, 0.1, 1.0
     turned_on = []
     for _ in range(4):
-        group.batcher = MicroBatcher(rows=1, seq_len=SAMPLE)
+        group.batcher = MicroBatcher(full_samples=1, seq_len=SAMPLE)
         row = SimpleNamespace(n_tokens=SAMPLE, samples=[0], images=[])
         with pytest.raises(PassTooLarge):
             group.saver.run(row, group.batcher, Mock(side_effect=torch.OutOfMemoryError()))

@@ -19,7 +19,7 @@ BATCH = sealed([([n % 3, 1], [2] * n, 1.0, [-1.0] * n) for n in (1, 2, 3, 5, 8, 
 @pytest.mark.parametrize("fixed", [False, True])
 @pytest.mark.parametrize("ranks", [1, 2])
 def test_halving_comes_to_an_end_and_keeps_every_sample(fixed, ranks):
-    batcher = MicroBatcher(rows=7, seq_len=24, fixed=fixed)
+    batcher = MicroBatcher(full_samples=7, seq_len=24, fixed=fixed)
     views = np.array_split(np.arange(8), ranks)
     for _ in range(8):
         rows = [row for rank in range(ranks) for row in batcher.split(BATCH, views, rank)]
@@ -42,11 +42,11 @@ def fail(saver, message):
         raise RuntimeError(message)
 
     row = SimpleNamespace(n_tokens=100, samples=[0, 1])
-    saver.run(row, MicroBatcher(rows=8, seq_len=64), compute)
+    saver.run(row, MicroBatcher(full_samples=8, seq_len=64), compute)
 
 
 def limit_of(saver):
-    saver.catch_up(batcher := MicroBatcher(rows=8, seq_len=64), GroupLink())
+    saver.catch_up(batcher := MicroBatcher(full_samples=8, seq_len=64), GroupLink())
     return batcher.limit
 
 

@@ -17,7 +17,7 @@ from torchtitan_rl_ft.trainer.losses.batching import MicroBatcher
 from torchtitan_rl_ft.trainer.losses.packed_loss import packed_loss
 from torchtitan_rl_ft.trainer.model_check import ModelCheck, engine_precision
 
-PACKED, ENGINES = "a packed row and its separate samples", "the trainer and the engines"
+PACKED, ENGINES = "a micro-batch and its separate samples", "the trainer and the engines"
 
 
 @pytest.fixture(scope="module")
@@ -43,7 +43,7 @@ def check_of(model, damage=lambda row: {}, **settings):
         assert row.input_BS.numel() <= 48
         packed_loss(model, recorder, dataclasses.replace(row, **damage(row)), row.labels_BAC)
 
-    batcher = MicroBatcher(rows=1, seq_len=48)
+    batcher = MicroBatcher(full_samples=1, seq_len=48)
     return ModelCheck(forward=forward, batcher=batcher, precision="float32", **settings)
 
 

@@ -5,7 +5,7 @@ import math
 import pytest
 import torch
 
-from torchtitan_rl_ft.trainer.losses import rows
+from torchtitan_rl_ft.trainer.losses import micro_batch
 from torchtitan_rl_ft.trainer.losses.objectives import OBJECTIVES
 from torchtitan_rl_ft.trainer.losses.policy_loss import PolicyLoss, Stat
 
@@ -19,11 +19,11 @@ def train(p, engine, advantage=0.0, reference=0.5, ratio="first update", compile
     if compiled:
         loss.fn = torch.compile(loss.fn, backend="eager", fullgraph=True)
     logits = torch.tensor([[[p, 1 - p]]]).log().requires_grad_()
-    labels = torch.zeros(1, 1, rows.CHANNELS)
-    labels[..., rows.WEIGHT], labels[..., rows.ADVANTAGE] = 1, advantage
-    labels[..., rows.INFERENCE_LOGPROB] = math.log(engine)
-    labels[..., rows.REFERENCE_LOGPROB] = math.log(reference)
-    labels[..., rows.OLD_LOGPROB] = math.log(engine) if ratio == "later update" else math.nan
+    labels = torch.zeros(1, 1, micro_batch.CHANNELS)
+    labels[..., micro_batch.WEIGHT], labels[..., micro_batch.ADVANTAGE] = 1, advantage
+    labels[..., micro_batch.INFERENCE_LOGPROB] = math.log(engine)
+    labels[..., micro_batch.REFERENCE_LOGPROB] = math.log(reference)
+    labels[..., micro_batch.OLD_LOGPROB] = math.log(engine) if ratio == "later update" else math.nan
     loss(logits, labels)[0].backward()
     return logits.grad[0, 0, 0].item() / (1 - p), loss.take_stats()
 

@@ -10,8 +10,13 @@ from torchtitan_rl_ft.job.preflight.checks import check
 from torchtitan_rl_ft.journal.samples import Sample
 from torchtitan_rl_ft.rollout.advantages import OwnAdvantages
 from torchtitan_rl_ft.rollout.sealing import AcceptedGroup, group_arrays, seal
+from torchtitan_rl_ft.trainer.losses.micro_batch import (
+    ADVANTAGE,
+    CHANNELS,
+    INFERENCE_LOGPROB,
+    WEIGHT,
+)
 from torchtitan_rl_ft.trainer.losses.policy_loss import PolicyLoss
-from torchtitan_rl_ft.trainer.losses.rows import ADVANTAGE, CHANNELS, INFERENCE_LOGPROB, WEIGHT
 
 
 @pytest.fixture

@@ -1,4 +1,4 @@
-"""Real trainers on packed rows, against a plain model on one padded row per sample."""
+"""Real trainers on micro-batches, against a plain model on one padded row per sample."""
 
 import pytest
 from packed_runs import SETTINGS, TP, assert_first_step_is_that_of_padded_rows, tiny, train

@@ -22,12 +22,12 @@ from torchtitan_rl_ft.models.platform import torchtitan_cpu
 from torchtitan_rl_ft.models.platform.packed_attention import QUERY_BLOCK, attends, packed_mask
 from torchtitan_rl_ft.models.tiny import make_tiny_model
 from torchtitan_rl_ft.trainer.losses.batching import MicroBatcher
+from torchtitan_rl_ft.trainer.losses.micro_batch import REFERENCE_LOGPROB
 from torchtitan_rl_ft.trainer.losses.packed_loss import packed_loss
 from torchtitan_rl_ft.trainer.losses.packing import pack
 from torchtitan_rl_ft.trainer.losses.policy_loss import PolicyLoss
 from torchtitan_rl_ft.trainer.losses.recorder import Recorder
 from torchtitan_rl_ft.trainer.losses.reference import ReferencePolicy, build_reference
-from torchtitan_rl_ft.trainer.losses.rows import REFERENCE_LOGPROB
 from torchtitan_rl_ft.trainer.model_spec import build_model_spec
 
 (PADDED,) = micro_batches(BATCH, np.arange(32), rows=32, length=48, count=1)
@@ -140,7 +140,7 @@ def test_reference_logprobs_are_tempered_with_each_attention(tmp_path, flex):
 
 @pytest.mark.filterwarnings("ignore:flex_attention called without torch.compile")
 def test_the_policy_has_the_same_loss_with_each_attention(tmp_path):
-    batcher, found = MicroBatcher(rows=1, seq_len=300, multiple=128, shortest=256), []
+    batcher, found = MicroBatcher(full_samples=1, seq_len=300, multiple=128, shortest=256), []
     for flex in (False, True):
         model, loss = model_in(tmp_path, flex=flex), PolicyLoss.Config(record=True).build()
         with torch.no_grad(), torch.compiler.set_stance("force_eager"):
@@ -175,7 +175,7 @@ def test_kernels_without_bounds_checks_get_only_whole_blocks(monkeypatch):
 @given(batches, st.integers(1, 4), st.integers(10, 30), st.integers(1, 2))
 def test_ranks_get_their_own_samples_in_equally_many_rows(batch, ranks, seq_len, rows):
     views = prefix_views(batch, np.arange(batch.n_samples), ranks)
-    batcher = MicroBatcher(rows=rows, seq_len=seq_len, multiple=4)
+    batcher = MicroBatcher(full_samples=rows, seq_len=seq_len, multiple=4)
     found = [list(batcher.split(batch, views, rank)) for rank in range(ranks)]
     assert len(set(map(len, found))) == 1
     for view, own in zip(views, found, strict=True):
@@ -189,13 +189,13 @@ def test_ranks_get_their_own_samples_in_equally_many_rows(batch, ranks, seq_len,
 )
 def test_short_samples_fill_the_planned_row(settings, sizes):
     batch = sealed([([i], [3] * 10, 1.0, [-1.0] * 10) for i in range(100)])
-    rows = MicroBatcher(rows=4, seq_len=100, **settings).split(batch, [np.arange(100)], 0)
+    rows = MicroBatcher(full_samples=4, seq_len=100, **settings).split(batch, [np.arange(100)], 0)
     assert [row.n_tokens for row in rows] == sizes
 
 
 def test_equal_answers_do_not_exceed_the_planned_row():
     batch = sealed([([1], [3] * 10, 1.0, [-1.0] * 10)] * 100)
-    rows = MicroBatcher(rows=4, seq_len=100).split(batch, [np.arange(100)], 0)
+    rows = MicroBatcher(full_samples=4, seq_len=100).split(batch, [np.arange(100)], 0)
     assert [len(row.tokens_A) for row in rows] == [400, 400, 200]
 
 
@@ -204,7 +204,10 @@ def test_ranks_in_lockstep_compute_little_more_than_the_real_tokens(mean):
     rng = np.random.default_rng(0)
     lengths = rng.lognormal(np.log(mean) - 0.5, 1.0, 256).clip(1, 512).astype(int)
     batch = sealed([(rng.integers(9999, size=12), [3] * n, 1.0, [-1.0] * n) for n in lengths])
-    views, batcher = prefix_views(batch, np.arange(256), 8), MicroBatcher(rows=1, seq_len=576)
+    views, batcher = (
+        prefix_views(batch, np.arange(256), 8),
+        MicroBatcher(full_samples=1, seq_len=576),
+    )
     sizes = [[len(row.ends_S) for row in batcher.split(batch, views, rank)] for rank in range(8)]
     assert 8 * np.max(sizes, axis=0).sum() <= 1.1 * (batch.lengths() - 1).sum()
 

@@ -12,14 +12,14 @@ from torchtitan.components.loss import IGNORE_INDEX
 
 from torchtitan_rl_ft.config.sections import RLSection
 from torchtitan_rl_ft.trainer.losses.batching import MicroBatcher
-from torchtitan_rl_ft.trainer.losses.objectives import OBJECTIVES
-from torchtitan_rl_ft.trainer.losses.policy_loss import PolicyLoss, Stat
-from torchtitan_rl_ft.trainer.losses.rows import (
+from torchtitan_rl_ft.trainer.losses.micro_batch import (
     CHANNELS,
     INFERENCE_LOGPROB,
     SAMPLE_LOG_RATIO,
     TARGET,
 )
+from torchtitan_rl_ft.trainer.losses.objectives import OBJECTIVES
+from torchtitan_rl_ft.trainer.losses.policy_loss import PolicyLoss, Stat
 
 VOCAB = 11
 
@@ -209,7 +209,7 @@ def test_labels_hold_everything_the_loss_needs():
 
 def test_a_sample_that_is_too_long_is_named():
     with pytest.raises(ValueError, match="holds a sample of 5 tokens"):
-        MicroBatcher(rows=1, seq_len=3).split(sealed(SAMPLES), [np.arange(3)], 0)
+        MicroBatcher(full_samples=1, seq_len=3).split(sealed(SAMPLES), [np.arange(3)], 0)
 
 
 def test_the_config_offers_exactly_the_objectives():

@@ -58,7 +58,9 @@ def test_a_sample_that_does_not_fit_gives_up_both(start, skipped, chunk):
     assert saver.chunk_tokens == chunk
     with pytest.raises(PassTooLarge) as raised:
         saver.run(
-            SimpleNamespace(n_tokens=64, samples=[0]), MicroBatcher(rows=1, seq_len=64), compute
+            SimpleNamespace(n_tokens=64, samples=[0]),
+            MicroBatcher(full_samples=1, seq_len=64),
+            compute,
         )
     assert raised.value.adapted and not raised.value.can_repeat
     saver, policy = start(skipped, chunk)

@@ -353,11 +353,11 @@ def test_the_warm_up_runs_each_kind_of_pass_and_leaves_no_trace(
         return phase(), row.input_BS.numel(), bool(torch.compiler.config.dynamic_sources)
 
     generators, passes = [], before(monkeypatch, rl_trainer, "packed_loss", note)
-    scored = before(monkeypatch, rl_trainer, "row_logprobs", lambda *_: None)
+    scored = before(monkeypatch, rl_trainer, "packed_logprobs", lambda *_: None)
     waits = before(monkeypatch, rl_trainer, "long_work", lambda link, *measure: measure)
     run.set(rl__updates_per_batch=updates, compile__enable=compiled, compile__components="[]")
     trainer = run.build()
-    lengths = [64] * compiled + [trainer.batcher.row_length(0)]
+    lengths = [64] * compiled + [trainer.batcher.padded_length(0)]
     assert passes == [("warm_up", length, True) for length in lengths]
     assert len(scored) == len(lengths) * (updates > 1)
     assert waits == [(), (rl_trainer.compiling.finished_stages,)]

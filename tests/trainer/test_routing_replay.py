@@ -15,9 +15,9 @@ from wrapped_models import make_wrapped, released_class
 
 from torchtitan_rl_ft.models.routing import FREE
 from torchtitan_rl_ft.trainer import rl_trainer
-from torchtitan_rl_ft.trainer.context_parallel.row_part import RowPart
+from torchtitan_rl_ft.trainer.context_parallel.part import ContextPart
+from torchtitan_rl_ft.trainer.losses.micro_batch import REFERENCE_LOGPROB
 from torchtitan_rl_ft.trainer.losses.packing import Branch, pack
-from torchtitan_rl_ft.trainer.losses.rows import REFERENCE_LOGPROB
 from torchtitan_rl_ft.trainer.model import trained_parameters
 from torchtitan_rl_ft.trainer.replica.shards import local_shard
 from torchtitan_rl_ft.trainer.routing_replay import Replay, Routes
@@ -197,7 +197,7 @@ def test_each_rank_keeps_only_the_routes_of_its_own_tokens():
     """Context-parallel ranks take turns, and tensor-parallel ranks halve what they get."""
     expected = [range(0, 128, 2), range(128, 256, 2), range(1, 129, 2), range(129, 257, 2)]
     for rank, positions in enumerate(expected):
-        routes = Routes(Replay(None, RowPart(rank // 2, 2), rank % 2, 2).positions)
+        routes = Routes(Replay(None, ContextPart(rank // 2, 2), rank % 2, 2).positions)
         own = torch.tensor(positions)[:, None, None]
         routes.record(ROW, own.byte())
         assert torch.equal(routes.added_to(ROW).routes_TNK, own.where(own < ROW.n_tokens, FREE))

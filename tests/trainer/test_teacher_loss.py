@@ -4,7 +4,7 @@ import pytest
 import torch
 from torch.distributions import Categorical, kl_divergence
 
-from torchtitan_rl_ft.trainer.losses import rows
+from torchtitan_rl_ft.trainer.losses import micro_batch
 from torchtitan_rl_ft.trainer.losses.objectives import OBJECTIVES
 from torchtitan_rl_ft.trainer.losses.policy_loss import PolicyLoss, Stat
 
@@ -15,13 +15,13 @@ STUDENT, TEACHER, NOISE, REWARDS = torch.randn(4, VOCAB, generator=torch.Generat
 def expected_gradient(teacher=TEACHER, sampler=STUDENT, old=None, advantages=0.0, **config):
     """Of one position: each token is a sample, weighted by the chance that `sampler` draws it."""
     loss = PolicyLoss.Config(**{"teacher_coef": 1.0, "decoupled": True, **config}).build()
-    temperature, labels = loss.config.temperature, torch.zeros(1, VOCAB, rows.CHANNELS)
-    labels[..., rows.TARGET] = torch.arange(VOCAB)
-    labels[..., rows.WEIGHT] = (sampler / temperature).softmax(0)
-    labels[..., rows.ADVANTAGE] = advantages
-    labels[..., rows.INFERENCE_LOGPROB] = (sampler / temperature).log_softmax(0)
-    labels[..., rows.REFERENCE_LOGPROB] = teacher.log_softmax(0)
-    labels[..., rows.OLD_LOGPROB] = torch.nan if old is None else old.log_softmax(0)
+    temperature, labels = loss.config.temperature, torch.zeros(1, VOCAB, micro_batch.CHANNELS)
+    labels[..., micro_batch.TARGET] = torch.arange(VOCAB)
+    labels[..., micro_batch.WEIGHT] = (sampler / temperature).softmax(0)
+    labels[..., micro_batch.ADVANTAGE] = advantages
+    labels[..., micro_batch.INFERENCE_LOGPROB] = (sampler / temperature).log_softmax(0)
+    labels[..., micro_batch.REFERENCE_LOGPROB] = teacher.log_softmax(0)
+    labels[..., micro_batch.OLD_LOGPROB] = torch.nan if old is None else old.log_softmax(0)
     logits = STUDENT.clone().requires_grad_()
     loss(logits.repeat(1, VOCAB, 1), labels)[0].backward()
     log_ratios = STUDENT.log_softmax(0) - teacher.log_softmax(0)

@@ -13,8 +13,8 @@ from threaded_groups import BATCH, assert_equal, work
 from torchtitan_rl_ft.base.events.types import Verdict
 from torchtitan_rl_ft.config.sections import RLSection
 from torchtitan_rl_ft.config.sections.recovery import RecoverySection
+from torchtitan_rl_ft.trainer.losses.micro_batch import SAMPLE_LOG_RATIO
 from torchtitan_rl_ft.trainer.losses.policy_loss import PolicyLoss, Stat
-from torchtitan_rl_ft.trainer.losses.rows import SAMPLE_LOG_RATIO
 from torchtitan_rl_ft.trainer.replica import peers
 from torchtitan_rl_ft.trainer.replica.group import Quorum
 from torchtitan_rl_ft.trainer.step.updates import split

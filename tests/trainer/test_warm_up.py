@@ -19,14 +19,14 @@ from torchtitan_rl_ft.models.platform import compiling
 from torchtitan_rl_ft.trainer.checkpoint.random_state import RandomState
 from torchtitan_rl_ft.trainer.losses.batching import MicroBatcher
 from torchtitan_rl_ft.trainer.losses.packed_loss import packed_loss
-from torchtitan_rl_ft.trainer.losses.packing import pack, plan_rows
+from torchtitan_rl_ft.trainer.losses.packing import pack, plan_micro_batches
 from torchtitan_rl_ft.trainer.losses.policy_loss import PolicyLoss
-from torchtitan_rl_ft.trainer.losses.warm_up import tuning_length, warm_up_rows
+from torchtitan_rl_ft.trainer.losses.warm_up import tuning_length, warm_up_micro_batches
 from torchtitan_rl_ft.trainer.model_spec import build_model_spec
 
 pytestmark = pytest.mark.extended
 
-FOR_FLEX = MicroBatcher(rows=2, seq_len=512, multiple=128, shortest=256)
+FOR_FLEX = MicroBatcher(full_samples=2, seq_len=512, multiple=128, shortest=256)
 
 
 @pytest.fixture(autouse=True)
@@ -49,8 +49,8 @@ def test_rows_of_any_length_need_no_compilation_after_the_warm_up(tmp_path, monk
         return attention.frame_count, losses.frame_count
 
     with compiling.any_length():
-        assert run(warm_up_rows(FOR_FLEX, 512)) == (1, 1)
-    plans = [[], *(plan_rows(BATCH, np.arange(n), 1024)[0] for n in (1, 9, 20, 32))]
+        assert run(warm_up_micro_batches(FOR_FLEX, 512)) == (1, 1)
+    plans = [[], *(plan_micro_batches(BATCH, np.arange(n), 1024)[0] for n in (1, 9, 20, 32))]
     lengths = (256, 256, 384, 640, 1024)
     assert run(pack(BATCH, *row) for row in zip(plans, lengths, strict=True)) == (1, 1)
 
@@ -58,14 +58,14 @@ def test_rows_of_any_length_need_no_compilation_after_the_warm_up(tmp_path, monk
 @pytest.mark.parametrize(
     ("batcher", "longest", "lengths"),
     [
-        (MicroBatcher(rows=8, seq_len=2048, shortest=16), None, [16]),
+        (MicroBatcher(full_samples=8, seq_len=2048, shortest=16), None, [16]),
         (FOR_FLEX, 9000, [9088, 256]),
         (FOR_FLEX, 64, [384, 256]),
-        (MicroBatcher(rows=2, seq_len=512, fixed=True), 512, [1024]),
+        (MicroBatcher(full_samples=2, seq_len=512, fixed=True), 512, [1024]),
     ],
 )
 def test_the_lengths_of_the_rows(batcher, longest, lengths):
-    assert [row.input_BS.numel() for row in warm_up_rows(batcher, longest)] == lengths
+    assert [row.input_BS.numel() for row in warm_up_micro_batches(batcher, longest)] == lengths
 
 
 def test_no_trace_is_left_and_each_row_reports_progress(tmp_path):
@@ -135,4 +135,4 @@ def test_real_routing_runs_the_graph_of_the_warm_up(tmp_path):
     ("rows", "limit", "length"), [(1, 0, 1024), (32, 0, 8192), (32, 8192, 2048), (32, 512, 1024)]
 )
 def test_kernels_are_tuned_for_a_quarter_of_a_micro_batch_or_one_sample(rows, limit, length):
-    assert tuning_length(MicroBatcher(rows=rows, seq_len=1024, limit=limit)) == length
+    assert tuning_length(MicroBatcher(full_samples=rows, seq_len=1024, limit=limit)) == length

@@ -1,4 +1,4 @@
-"""On packed rows, the wrapped families compute what transformers computes on single samples."""
+"""On micro-batches, the wrapped families compute what transformers computes on single samples."""
 
 import pytest
 import torch
@@ -15,7 +15,7 @@ from torchtitan_rl_ft.models.families.wrapped import WRAPPED
 from torchtitan_rl_ft.models.packed_layers import Paths
 from torchtitan_rl_ft.models.platform.packed_attention import packed_mask
 from torchtitan_rl_ft.models.wrapper import WrappedAdapter
-from torchtitan_rl_ft.trainer.losses.logprobs import row_logprobs
+from torchtitan_rl_ft.trainer.losses.logprobs import packed_logprobs
 from torchtitan_rl_ft.trainer.losses.packing import pack
 from torchtitan_rl_ft.trainer.losses.policy_loss import PolicyLoss
 from torchtitan_rl_ft.trainer.losses.recorder import Recorder
@@ -35,7 +35,7 @@ def test_log_probs_and_gradients_equal_transformers(tmp_path, variant):
         logits.append(theirs(torch.tensor([prompt + answer])).logits[0, len(prompt) - 1 : -1])
         targets += answer
     expected = torch.cat(logits).log_softmax(-1)[range(len(targets)), targets]
-    found = row_logprobs(model, ROW, ROW.labels_BAC, Recorder())
+    found = packed_logprobs(model, ROW, ROW.labels_BAC, Recorder())
     torch.testing.assert_close(found, expected, rtol=0, atol=1e-4)
 
     PolicyLoss(PolicyLoss.Config())(torch.cat(logits)[None], ROW.labels_BAC, None)[0].backward()
@@ -101,4 +101,6 @@ def test_flex_attention_gives_the_same_log_probs(tmp_path, monkeypatch):
     monkeypatch.setattr(FlexAttention, "_compiled_flex_attn", uncompiled)
     folder = make_wrapped(tmp_path / "model", "gemma3_text")
     models = (wrapped_model(folder, flex=flex) for flex in (True, False))
-    torch.testing.assert_close(*(row_logprobs(m, ROW, ROW.labels_BAC, Recorder()) for m in models))
+    torch.testing.assert_close(
+        *(packed_logprobs(m, ROW, ROW.labels_BAC, Recorder()) for m in models)
+    )

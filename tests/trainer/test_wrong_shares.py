@@ -296,7 +296,7 @@ def test_a_healthy_group_whose_peer_dies_in_a_dispute_is_not_blamed(mode, patien
 @pytest.mark.parametrize("mode", ["sync", "updates"])
 def test_a_pass_that_is_given_up_is_no_wrong_share(groups, mode):
     def recall(process):
-        process.model.batcher.rows, answers = 1, iter([True])
+        process.model.batcher.full_samples, answers = 1, iter([True])
         process.loop.attempt.is_recalled = lambda: process.step == 2 and next(answers, False)
 
     job = Job(groups, mode).wrong(0, 1, [recall]).run()

@@ -38,7 +38,7 @@ from torchtitan_rl_ft.config.markers import Automatic, Case, Computed, GpuDefaul
 from torchtitan_rl_ft.config.origins import DEFAULT, Origin, Source
 from torchtitan_rl_ft.config.registry import BASE, OWN_MODULE, registry_values
 from torchtitan_rl_ft.config.schema.keys import Section, load_schema
-from torchtitan_rl_ft.config.schema.titan_markers import ROW_MULTIPLE
+from torchtitan_rl_ft.config.schema.titan_markers import LENGTH_MULTIPLE
 from torchtitan_rl_ft.config.schema.value_types import WrongValue
 from torchtitan_rl_ft.config.sections import Sections
 from torchtitan_rl_ft.config.sections.data import CODE_KEYS, ENVIRONMENT_KEYS, LIMIT_KEYS
@@ -215,22 +215,23 @@ class Resolved:
         return type(self)(draft.values, draft.origins, self.missing)
 
     def with_prompt_limit(self, tokens: int, why: str) -> Resolved:
-        """The same job with a higher `rollout.max_prompt_tokens`, as far as its rows can hold it,
-        and with the `training.seq_len` that follows from it, if that is a default or a recipe's."""
-        draft, path, row = self._draft(), "rollout.max_prompt_tokens", "training.seq_len"
-        origin = self.origins[row]
-        if follows := not (self.is_own(row) or origin.source is Source.KEPT):
-            draft.put(row, self.get(row), DEFAULT)
-        if longest := draft.longest_row():
+        """The same job with a higher `rollout.max_prompt_tokens`, as far as its micro-batches can
+        hold it, and with the `training.seq_len` that follows from it, if that is a default or a
+        recipe's."""
+        draft, path, seq_len = self._draft(), "rollout.max_prompt_tokens", "training.seq_len"
+        origin = self.origins[seq_len]
+        if follows := not (self.is_own(seq_len) or origin.source is Source.KEPT):
+            draft.put(seq_len, self.get(seq_len), DEFAULT)
+        if longest := draft.longest_seq_len():
             tokens = min(tokens, longest - self.get("rollout.max_response_tokens"))
         if tokens <= self.get(path):
             return self
         chosen = Origin(Source.CHOSEN, why)
         draft.put(path, tokens, chosen)
-        draft.origins[row] = origin
-        needed = defaults_in(cases_of(self))[row].value_in(draft.job())
-        if follows and needed > self.get(row):
-            draft.put(row, needed, chosen if origin.is_users else origin)
+        draft.origins[seq_len] = origin
+        needed = defaults_in(cases_of(self))[seq_len].value_in(draft.job())
+        if follows and needed > self.get(seq_len):
+            draft.put(seq_len, needed, chosen if origin.is_users else origin)
         return draft.finish()
 
     def with_dtype_in_use(self) -> Resolved:
@@ -449,23 +450,23 @@ class _Draft:
                 self.put(path, rule.value_in(self.job()), origin)
 
     def token_limits(self, defaults: dict[str, Any]) -> dict[str, int]:
-        """The token limits among `defaults`, shrunk to fit `longest_row`."""
+        """The token limits among `defaults`, shrunk to fit `longest_seq_len`."""
         limits = {"rollout.max_prompt_tokens", "rollout.max_response_tokens"}
         unset = {path: defaults[path] for path in limits & defaults.keys()}
         wanted = sum(unset.values())
-        room = self.longest_row() - sum(map(self.get, limits - unset.keys()))
+        room = self.longest_seq_len() - sum(map(self.get, limits - unset.keys()))
         if not 0 < room < wanted:
             return unset
         return {path: n * room // wanted for path, n in unset.items()}
 
-    def longest_row(self) -> int:
+    def longest_seq_len(self) -> int:
         """A `training.seq_len` that is set, or else the context of a local model. 0: unknown."""
         if not _is_plain(self.origins["training.seq_len"]):
             return self.get("training.seq_len")
         with contextlib.suppress(ModelConfigError):  # a hub name, or the rules report it
             if model := self.get("model.hf_assets_path"):
                 positions = context_length(read_hf_config(model))
-                return positions - positions % ROW_MULTIPLE
+                return positions - positions % LENGTH_MULTIPLE
         return 0
 
     def fit_limits(self) -> None:

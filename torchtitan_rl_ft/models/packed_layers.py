@@ -1,6 +1,7 @@
-"""Makes transformers' layers follow the prefix tree of a packed row (trainer/losses/packing.py).
+"""Makes transformers' layers follow the prefix tree of a micro-batch (trainer/losses/packing.py).
 
-Dimension key: B rows (one), S positions, D width, N heads, H head size, P paths, L their length.
+Dimension key: B = 1 micro-batch, S positions, D width, N heads, H head size, P paths, L their
+length.
 """
 
 from __future__ import annotations
@@ -16,11 +17,11 @@ from torch.utils.checkpoint import checkpoint
 
 from torchtitan_rl_ft.models.platform.copies import to_device
 
-KEPT_ROWS = 2
-"""A recurrent layer keeps the activations of at most this many times the tokens of its row."""
+KEPT_MICRO_BATCHES = 2
+"""A recurrent layer keeps the activations of at most this many times a micro-batch's tokens."""
 
 
-class PackedRow:
+class Packing:
     """transformers passes this on to every layer. `masks` has one mask for each sliding window."""
 
     def __init__(self, attend: Any, masks: dict[int | None, Any], paths: Paths | None) -> None:
@@ -34,7 +35,7 @@ def attention(
     v_BNSH: torch.Tensor,
     attention_mask: None,
     *,
-    row: PackedRow,
+    packing: Packing,
     scaling: float,
     sliding_window: int | None = None,
     **options: Any,
@@ -43,30 +44,30 @@ def attention(
     if any(options.get(name) is not None for name in ("softcap", "s_aux")):
         raise NotImplementedError("attention with soft-capping or sinks is not supported")
     inputs = (x.transpose(1, 2) for x in (q_BNSH, k_BNSH, v_BNSH))
-    mask, grouped = row.masks[sliding_window], False
+    mask, grouped = packing.masks[sliding_window], False
     # If layers differ in their heads, a compiler makes this comparison symbolic.
     if q_BNSH.shape[1] != k_BNSH.shape[1]:
         grouped = True
-    return row.attend(*inputs, attention_masks=mask, scale=scaling, enable_gqa=grouped), None
+    return packing.attend(*inputs, attention_masks=mask, scale=scaling, enable_gqa=grouped), None
 
 
 def follow_paths(module: Any) -> None:
-    """A recurrent layer ignores masks, so run it on each sample of the row."""
+    """A recurrent layer ignores masks, so run it on each sample of the micro-batch."""
     layer = module.forward
-    module.forward = lambda hidden_states, row, **_: row.paths.apply(layer, hidden_states)
+    module.forward = lambda hidden_states, packing, **_: packing.paths.apply(layer, hidden_states)
 
 
 class Paths:
-    """The root-to-leaf paths of a row, in padded batches of similar lengths."""
+    """The root-to-leaf paths of a micro-batch, in padded batches of similar lengths."""
 
     def __init__(self, ends_S: torch.Tensor, tokens: int, device: torch.device) -> None:
         ends, index = ends_S.numpy(), np.arange(len(ends_S))
-        # A row of padding alone keeps one path, so that every parameter gets a gradient.
+        # A micro-batch of padding alone keeps one path, so that every parameter gets a gradient.
         used = ends[: max(tokens, 1)].max()
         leaves = np.flatnonzero((ends == index + 1)[:used])
         paths = sorted((np.flatnonzero(ends[: leaf + 1] > leaf) for leaf in leaves), key=len)
         self._batches: list[torch.Tensor] = []
-        source_S, outputs, limit = np.zeros_like(index), 0, KEPT_ROWS * len(ends)
+        source_S, outputs, limit = np.zeros_like(index), 0, KEPT_MICRO_BATCHES * len(ends)
         while paths:
             length, batch = max(len(paths[-1]), 2), []  # torch.compile would specialize on 1
             while paths and 2 * len(paths[-1]) >= length and len(batch) < limit // length:

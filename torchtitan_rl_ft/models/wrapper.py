@@ -23,7 +23,7 @@ from torchtitan_rl_ft.models.families.family import SOFT_CAP, WrappedArchitectur
 from torchtitan_rl_ft.models.float32_head import Float32Head, SoftCappedHead
 from torchtitan_rl_ft.models.headers import tensor_names
 from torchtitan_rl_ft.models.hf_config import ModelConfigError
-from torchtitan_rl_ft.models.packed_layers import PackedRow, Paths, attention, follow_paths
+from torchtitan_rl_ft.models.packed_layers import Packing, Paths, attention, follow_paths
 from torchtitan_rl_ft.models.platform import delta_rule, torchtitan_cpu
 from torchtitan_rl_ft.models.platform.copies import to_device
 from torchtitan_rl_ft.models.platform.packed_attention import packed_mask
@@ -126,8 +126,8 @@ class WrappedDecoder(BaseModel):
         for module, name, value in self._constants:
             setattr(module, name, value.to(buffer_device or self.lm_head.weight.device, copy=True))
 
-    def packed_row(self, ends_S: torch.Tensor, positions_S: torch.Tensor, tokens: int) -> PackedRow:
-        """The `attention_masks` of a row that has padding after so many `tokens`.
+    def packing(self, ends_S: torch.Tensor, positions_S: torch.Tensor, tokens: int) -> Packing:
+        """The `attention_masks` of a micro-batch that has padding after so many `tokens`.
         `ends_S` is on the host, and `positions_S` on the model's device."""
         device = positions_S.device
         paths = Paths(ends_S, tokens, device) if self._recurrent else None
@@ -136,7 +136,7 @@ class WrappedDecoder(BaseModel):
             window: packed_mask(self.config.inner_attention, ends_S, positions_S, window)
             for window in (None, self.config.architecture.text.get("sliding_window"))
         }
-        return PackedRow(self.inner_attention, masks, paths)
+        return Packing(self.inner_attention, masks, paths)
 
     @override
     def forward(
@@ -144,7 +144,7 @@ class WrappedDecoder(BaseModel):
         tokens: torch.Tensor,
         *,
         positions: torch.Tensor,
-        attention_masks: PackedRow,
+        attention_masks: Packing,
         features: torch.Tensor | None = None,
     ) -> torch.Tensor:
         """`features` has a vector for each negative token, and zeros for the others. It starts with
@@ -158,7 +158,9 @@ class WrappedDecoder(BaseModel):
                 inputs["deepstack_visual_embeds"] = deeper
         if hasattr(self.model.rotary_emb, "mrope_section"):  # else images would recompile layers
             positions = positions.expand(3, -1, -1)
-        output = self.model(**inputs, position_ids=positions, use_cache=False, row=attention_masks)
+        output = self.model(
+            **inputs, position_ids=positions, use_cache=False, packing=attention_masks
+        )
         return output[0] if self._skip_lm_head else self.lm_head(output[0])
 
 
@@ -255,8 +257,8 @@ def parallelize_wrapped(
 def _regions(model: Any) -> torch.nn.Module:
     """A module whose `layers` are compiled in place, as one graph each.
 
-    A recurrent layer loops over batches that differ in every row, around a kernel that cannot be
-    traced. Only its MLP and norms are compiled.
+    A recurrent layer loops over batches that differ in every micro-batch, around a kernel that
+    cannot be traced. Only its MLP and norms are compiled.
     """
     regions = torch.nn.ModuleList()
     for layer in model.model.layers:

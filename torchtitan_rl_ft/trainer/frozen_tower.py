@@ -1,7 +1,7 @@
-"""Computes the features of a row's images. Each rank has a whole vision tower, outside the trained
-model, so it needs no collective, and no heal or checkpoint carries it.
+"""Computes the features of a micro-batch's images. Each rank has a whole vision tower, outside the
+trained model, so it needs no collective, and no heal or checkpoint carries it.
 
-Dimension key: B = 1 row, S positions, T tokens of an image, D width of the features.
+Dimension key: B = 1 micro-batch, S positions, T tokens of an image, D width of the features.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from torchtitan_rl_ft.config.planning.passes import FEATURE_CACHE
 from torchtitan_rl_ft.models.images.packs import read_image
 from torchtitan_rl_ft.models.images.tokens import ImageTokens
 from torchtitan_rl_ft.trainer.guards.state_hashes import hashes
-from torchtitan_rl_ft.trainer.losses.rows import MicroBatch
+from torchtitan_rl_ft.trainer.losses.micro_batch import MicroBatch
 
 
 class FrozenTower(torch.nn.Module):
@@ -29,20 +29,20 @@ class FrozenTower(torch.nn.Module):
         self.encoder: Any = None
         self._loaded_hashes: list[int] = []
 
-    def with_features(self, row: MicroBatch) -> MicroBatch:
+    def with_features(self, micro_batch: MicroBatch) -> MicroBatch:
         """Raises ImageLost, ModelConfigError."""
-        if not row.images:
-            return row
-        found = {image: self._features_of(image) for _, image in row.images}
+        if not micro_batch.images:
+            return micro_batch
+        found = {image: self._features_of(image) for _, image in micro_batch.images}
         kept = sum(features.nbytes for features in self._features.values())
         while kept > FEATURE_CACHE and len(self._features) > len(found):
             kept -= self._features.pop(next(iter(self._features))).nbytes
         first_TD = next(iter(found.values()))
-        features_BSD = first_TD.new_zeros(*row.input_BS.shape, first_TD.shape[1])
-        for start, image in row.images:
+        features_BSD = first_TD.new_zeros(*micro_batch.input_BS.shape, first_TD.shape[1])
+        for start, image in micro_batch.images:
             features_BSD[0, start : start + image.length] = found[image]
-        rope_3S = row.rope_3S if self.encoder.vision.mrope else None
-        return dataclasses.replace(row, features_BSD=features_BSD, rope_3S=rope_3S)
+        rope_3S = micro_batch.rope_3S if self.encoder.vision.mrope else None
+        return dataclasses.replace(micro_batch, features_BSD=features_BSD, rope_3S=rope_3S)
 
     def changes(self) -> list[str]:
         """The tensors that differ from what was loaded."""

@@ -1,8 +1,8 @@
 """Refuses, before the first step, a model that trainer and engines do not compute alike.
 
 The first batch was sampled from the weights that the trainer holds, in every mode. So two kinds of
-log-probs must agree up to rounding: a packed row's with those of its samples alone, and the
-trainer's with the engines'. All ranks compute the same rows, which keeps them in lockstep.
+log-probs must agree up to rounding: a micro-batch's with those of its samples alone, and the
+trainer's with the engines'. All ranks compute the same micro-batches, which keeps them in lockstep.
 """
 
 from __future__ import annotations
@@ -23,9 +23,9 @@ from torchtitan_rl_ft.journal.specimens import Origins
 from torchtitan_rl_ft.models.hf_config import ModelConfigError
 from torchtitan_rl_ft.trainer.errors import until_it_fits
 from torchtitan_rl_ft.trainer.losses.batching import MicroBatcher
-from torchtitan_rl_ft.trainer.losses.packing import pack, plan_rows
+from torchtitan_rl_ft.trainer.losses.micro_batch import MicroBatch
+from torchtitan_rl_ft.trainer.losses.packing import pack, plan_micro_batches
 from torchtitan_rl_ft.trainer.losses.policy_loss import PolicyLoss
-from torchtitan_rl_ft.trainer.losses.rows import MicroBatch
 from torchtitan_rl_ft.trainer.model import Model
 from torchtitan_rl_ft.trainer.step.ledger import GroupLedger
 from torchtitan_rl_ft.trainer.step.phases import PhaseClock
@@ -48,11 +48,11 @@ def build(
     """Its passes may leave gradients, which the caller must discard."""
     on_cpu = model.device.type == "cpu"
 
-    def forward(row: MicroBatch, recorder: PolicyLoss) -> None:
+    def forward(micro_batch: MicroBatch, recorder: PolicyLoss) -> None:
         phases.enter(phases.phase)  # reports progress
         # A compiled model would compile again for a pass without gradients.
         with torch.set_grad_enabled(config.compile.enable or not on_cpu):
-            model.run_row(row, recorder)
+            model.run_micro_batch(micro_batch, recorder)
 
     return ModelCheck(
         forward=forward,
@@ -111,7 +111,7 @@ class ModelCheck:
         packed = self.logprobs(pieces, np.arange(3))
         alone = np.sum([self.logprobs(pieces, np.array([i])) for i in range(3)], axis=0)
         gaps = (packed - alone)[pieces.arrays["loss_mask"] > 0]
-        if found := self._excess("a packed row and its separate samples", gaps, self.precision):
+        if found := self._excess("a micro-batch and its separate samples", gaps, self.precision):
             return f"{found}. A layer ignores the attention mask or the positions, or is random"
         return self._engine_problem(batch, samples, engines) if engines else None
 
@@ -143,11 +143,13 @@ class ModelCheck:
     def _logprobs(self, batch: SealedBatch, samples: np.ndarray) -> np.ndarray:
         recorder = PolicyLoss(PolicyLoss.Config(temperature=self.temperature, record=True))
         logprobs, lengths = np.zeros(batch.n_tokens, np.float32), batch.lengths()
-        for branches in plan_rows(batch, samples, self.batcher.limited(self.batcher.seq_len)):
+        for branches in plan_micro_batches(
+            batch, samples, self.batcher.limited(self.batcher.seq_len)
+        ):
             size = sum(int(lengths[sample]) - 1 - shared for sample, shared in branches)
-            row = pack(batch, branches, self.batcher.row_length(size))
-            self.forward(row, recorder)
-            row.scatter(batch, recorder.take_logprobs(), logprobs)
+            micro_batch = pack(batch, branches, self.batcher.padded_length(size))
+            self.forward(micro_batch, recorder)
+            micro_batch.scatter(batch, recorder.take_logprobs(), logprobs)
         return logprobs
 
     def _excess(self, sides: str, gaps: np.ndarray, *precisions: str) -> str | None:
@@ -189,7 +191,7 @@ def _longest_trained(batch: SealedBatch, among: Sequence[int] = ()) -> np.ndarra
 
 
 def _pieces(batch: SealedBatch, samples: np.ndarray, limit: int) -> SealedBatch:
-    """Three samples that fit in one row: a text, and branches from its middle and its start."""
+    """Three samples for one micro-batch: a text, and branches from its middle and its start."""
     tokens, offsets = batch.arrays["tokens"], batch.arrays["sample_offsets"]
     first, other = (tokens[offsets[i] : offsets[i + 1]] for i in samples[[0, -1]])
     # An image can be neither cut nor predicted. The comparison with the engines covers images.

@@ -49,7 +49,7 @@ from torchtitan_rl_ft.trainer.checkpoint.random_state import RandomState, seed_a
 from torchtitan_rl_ft.trainer.colocation.device_turns import first_turn
 from torchtitan_rl_ft.trainer.colocation.residence import leave_room_for_engine
 from torchtitan_rl_ft.trainer.config import TrainerConfig
-from torchtitan_rl_ft.trainer.context_parallel.layout import GroupLayout, with_split_rows
+from torchtitan_rl_ft.trainer.context_parallel.layout import GroupLayout, with_split_context
 from torchtitan_rl_ft.trainer.diagnostics import flight_record
 from torchtitan_rl_ft.trainer.diagnostics.step_profiles import StepProfiles
 from torchtitan_rl_ft.trainer.errors import RunStopped, until_it_fits
@@ -57,7 +57,8 @@ from torchtitan_rl_ft.trainer.frozen_tower import FrozenTower
 from torchtitan_rl_ft.trainer.group_link import GroupLink
 from torchtitan_rl_ft.trainer.guards.replicated import frozen_parameters
 from torchtitan_rl_ft.trainer.lora import Adapter
-from torchtitan_rl_ft.trainer.losses.logprobs import row_logprobs
+from torchtitan_rl_ft.trainer.losses.logprobs import packed_logprobs
+from torchtitan_rl_ft.trainer.losses.micro_batch import MicroBatch
 from torchtitan_rl_ft.trainer.losses.packed_loss import packed_loss
 from torchtitan_rl_ft.trainer.losses.policy_loss import PolicyLoss
 from torchtitan_rl_ft.trainer.losses.reference import (
@@ -65,9 +66,8 @@ from torchtitan_rl_ft.trainer.losses.reference import (
     build_reference,
     load_hf_weights,
 )
-from torchtitan_rl_ft.trainer.losses.row_shapes import build_batcher
-from torchtitan_rl_ft.trainer.losses.rows import MicroBatch
-from torchtitan_rl_ft.trainer.losses.warm_up import tuning_length, warm_up_rows
+from torchtitan_rl_ft.trainer.losses.shapes import build_batcher
+from torchtitan_rl_ft.trainer.losses.warm_up import tuning_length, warm_up_micro_batches
 from torchtitan_rl_ft.trainer.memory import alarm
 from torchtitan_rl_ft.trainer.memory.savings import MemorySaver
 from torchtitan_rl_ft.trainer.model import trained_parameters
@@ -143,7 +143,9 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
                 keep_heap()  # FSDP's buffers would fragment it by a gigabyte per rank
         # TorchTitan would divide a global batch size among all FSDP ranks, in whole micro-batches.
         training = dataclasses.replace(config.training, global_batch_size=-1)
-        config = with_split_rows(dataclasses.replace(unsharded, metrics=metrics, training=training))
+        config = with_split_context(
+            dataclasses.replace(unsharded, metrics=metrics, training=training)
+        )
         self._memory = MemorySaver(self._job, self.abandon_pass)
         config = self._memory.applied_to(config)
         lora = trainer_lora(self._job, Path(config.hf_assets_path))
@@ -294,11 +296,11 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
             ev.emit(events, ev.Note, phase="compiling", cause=cause)
 
         def passes() -> None:
-            for row in warm_up_rows(self.batcher, longest):
+            for micro_batch in warm_up_micro_batches(self.batcher, longest):
                 phase.enter("warm_up")
                 if config.rl.updates_per_batch > 1:
-                    self.logprobs(row)
-                self.run_row(row, self.loss_fn).item()
+                    self.logprobs(micro_batch)
+                self.run_micro_batch(micro_batch, self.loss_fn).item()
 
         with (
             # The dummy tokens are equal, so they would all go to the experts of one rank.
@@ -450,43 +452,64 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
         """Seed all generators, so that a retried step draws the same numbers in any process."""
         seed_all(self.config.debug.seed or 0, self.train_state.step, self.dp.rank, inner_step)
 
-    def forward_backward(self, rows: MicroBatch) -> torch.Tensor:
+    def forward_backward(self, micro_batch: MicroBatch) -> torch.Tensor:
         """Accumulate the gradients of one micro-batch and return its loss."""
-        self._throughput.count(rows)
-        return self.run_row(rows, self.loss_fn)
+        self._throughput.count(micro_batch)
+        return self.run_micro_batch(micro_batch, self.loss_fn)
 
-    def _parallelized(self, row: MicroBatch) -> MicroBatch:
-        row = dataclasses.replace(row, chunk_tokens=self._memory.chunk_tokens)
+    def _parallelized(self, micro_batch: MicroBatch) -> MicroBatch:
+        micro_batch = dataclasses.replace(micro_batch, chunk_tokens=self._memory.chunk_tokens)
         if self.config.parallelism.spmd_backend == "full_dtensor":
-            inputs = to_device(row.input_BS, self.device), to_device(row.positions_BS, self.device)
+            inputs = (
+                to_device(micro_batch.input_BS, self.device),
+                to_device(micro_batch.positions_BS, self.device),
+            )
             input_BS, positions_BS, _ = full_dtensor.parallelize_inputs(
                 self.parallel_dims, *inputs, {}
             )
-            row = dataclasses.replace(row, input_BS=input_BS, positions_BS=positions_BS)
-        return row
+            micro_batch = dataclasses.replace(
+                micro_batch, input_BS=input_BS, positions_BS=positions_BS
+            )
+        return micro_batch
 
-    def logprobs(self, row: MicroBatch) -> torch.Tensor:
-        """The log-probs of one row, from a pass without gradients."""
-        return self._memory.run(row, self.batcher, lambda: self._row_logprobs(row))
+    def logprobs(self, micro_batch: MicroBatch) -> torch.Tensor:
+        """The log-probs of one micro-batch, from a pass without gradients."""
+        return self._memory.run(
+            micro_batch, self.batcher, lambda: self._packed_logprobs(micro_batch)
+        )
 
-    def _row_logprobs(self, row: MicroBatch) -> torch.Tensor:
-        row, labels_BAC = self._parallelized(row), to_device(row.labels_BAC, self.device)
-        row = self._towers[0].with_features(row)
+    def _packed_logprobs(self, micro_batch: MicroBatch) -> torch.Tensor:
+        micro_batch, labels_BAC = (
+            self._parallelized(micro_batch),
+            to_device(micro_batch.labels_BAC, self.device),
+        )
+        micro_batch = self._towers[0].with_features(micro_batch)
         with self.train_context():
-            return row_logprobs(self.model_parts[0], row, labels_BAC, self.loss_fn.recorder)
+            return packed_logprobs(
+                self.model_parts[0], micro_batch, labels_BAC, self.loss_fn.recorder
+            )
 
-    def run_row(self, row: MicroBatch, loss_fn: BaseLoss) -> torch.Tensor:
-        """The forward pass of one row, and its backward pass if gradients are enabled."""
-        return self._memory.run(row, self.batcher, lambda: self._run_row(row, loss_fn))
+    def run_micro_batch(self, micro_batch: MicroBatch, loss_fn: BaseLoss) -> torch.Tensor:
+        """The forward pass of one micro-batch, and its backward pass if gradients are enabled."""
+        return self._memory.run(
+            micro_batch, self.batcher, lambda: self._run_micro_batch(micro_batch, loss_fn)
+        )
 
-    def _run_row(self, row: MicroBatch, loss_fn: BaseLoss) -> torch.Tensor:
-        row, labels_BAC = self._parallelized(row), to_device(row.labels_BAC, self.device)
+    def _run_micro_batch(self, micro_batch: MicroBatch, loss_fn: BaseLoss) -> torch.Tensor:
+        micro_batch, labels_BAC = (
+            self._parallelized(micro_batch),
+            to_device(micro_batch.labels_BAC, self.device),
+        )
         if self._reference is not None and loss_fn is self.loss_fn:
-            self._reference.fill(self._towers[-1].with_features(row), labels_BAC)
-        row = self._towers[0].with_features(row)
-        routes = self.replay.applied(row, self.device) if self.replay else contextlib.nullcontext()
+            self._reference.fill(self._towers[-1].with_features(micro_batch), labels_BAC)
+        micro_batch = self._towers[0].with_features(micro_batch)
+        routes = (
+            self.replay.applied(micro_batch, self.device)
+            if self.replay
+            else contextlib.nullcontext()
+        )
         with routes, self.train_context():
-            loss = packed_loss(self.model_parts[0], loss_fn, row, labels_BAC)
+            loss = packed_loss(self.model_parts[0], loss_fn, micro_batch, labels_BAC)
             if torch.is_grad_enabled():
                 loss.backward()
         if self._lora is not None:

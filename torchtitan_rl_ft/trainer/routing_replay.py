@@ -4,7 +4,8 @@
     training pass <------------- Replay.applied --- Routes.added_to
 
 Routes last for one attempt, so no checkpoint or heal carries them.
-Dimension key: S positions of a row, T those that this rank routes, N routers, K experts of a token.
+Dimension key: S positions of a micro-batch, T those that this rank routes, N routers, K experts of
+a token.
 """
 
 from __future__ import annotations
@@ -21,8 +22,8 @@ import torch
 from torchtitan_rl_ft.models.families import read_architecture
 from torchtitan_rl_ft.models.platform.copies import to_device
 from torchtitan_rl_ft.models.routing import FREE, Routers
-from torchtitan_rl_ft.trainer.context_parallel.row_part import RowPart, part_of
-from torchtitan_rl_ft.trainer.losses.rows import MicroBatch
+from torchtitan_rl_ft.trainer.context_parallel.part import ContextPart, part_of
+from torchtitan_rl_ft.trainer.losses.micro_batch import MicroBatch
 from torchtitan_rl_ft.trainer.titan import ParallelDims
 
 ELSEWHERE = -1
@@ -31,24 +32,29 @@ ELSEWHERE = -1
 
 @dataclasses.dataclass(frozen=True)
 class Replay:
-    """The routers of the trained model, and the positions of a row that they see on this rank."""
+    """The trained model's routers, and the positions of a micro-batch that they see on this
+    rank."""
 
     routers: Routers
-    part: RowPart = RowPart()
+    part: ContextPart = ContextPart()
     piece: int = 0
     pieces: int = 1
     """With expert parallelism, each tensor-parallel rank routes one piece of `part`."""
 
-    def positions(self, row: MicroBatch) -> range:
-        own = range(self.part.rank, len(row.ends_S), self.part.degree)
+    def positions(self, micro_batch: MicroBatch) -> range:
+        own = range(self.part.rank, len(micro_batch.ends_S), self.part.degree)
         size = len(own) // self.pieces
         return own[self.piece * size : (self.piece + 1) * size]
 
-    def applied(self, row: MicroBatch, device: torch.device) -> AbstractContextManager[None]:
-        """The context of a training pass. The routers choose freely if `row` has no routes."""
-        if row.routes_TNK is None:
-            return self.routers.replaying(self.routers.free(len(self.positions(row)), device))
-        return self.routers.replaying(to_device(row.routes_TNK, device))
+    def applied(
+        self, micro_batch: MicroBatch, device: torch.device
+    ) -> AbstractContextManager[None]:
+        """The context of a training pass. Without recorded routes, the routers choose freely."""
+        if micro_batch.routes_TNK is None:
+            return self.routers.replaying(
+                self.routers.free(len(self.positions(micro_batch)), device)
+            )
+        return self.routers.replaying(to_device(micro_batch.routes_TNK, device))
 
 
 def build_replay(config: Any, model: torch.nn.Module, layout: ParallelDims) -> Replay | None:
@@ -66,37 +72,42 @@ def build_replay(config: Any, model: torch.nn.Module, layout: ParallelDims) -> R
 class Routes:
     """The experts of this rank's tokens in one update.
 
-    They are kept by sample, because a lack of memory can divide the samples into other rows before
-    they are trained. Samples with a common prefix point to the same entries.
+    They are kept by sample, because a lack of memory can divide the samples into other
+    micro-batches before they are trained. Samples with a common prefix point to the same entries.
     """
 
     def __init__(self, positions: Callable[[MicroBatch], range]) -> None:
         self._positions = positions
         self._samples: dict[int, tuple[np.ndarray, np.ndarray]] = {}
-        """The routes [T, N, K] of the sample's row, and each of its inputs' slot in them."""
+        """The routes [T, N, K] of the sample's micro-batch, and its inputs' slots in them."""
 
-    def record(self, row: MicroBatch, chosen_TNK: torch.Tensor) -> None:
-        routes_TNK, slots_S = chosen_TNK.numpy().copy(), self._slots(row)  # not in pinned memory
-        for sample, path in zip(row.samples.tolist(), row.paths, strict=True):
+    def record(self, micro_batch: MicroBatch, chosen_TNK: torch.Tensor) -> None:
+        routes_TNK = chosen_TNK.numpy().copy()  # not in pinned memory
+        slots_S = self._slots(micro_batch)
+        for sample, path in zip(micro_batch.samples.tolist(), micro_batch.paths, strict=True):
             self._samples[sample] = routes_TNK, slots_S[path]
 
-    def added_to(self, row: MicroBatch) -> MicroBatch:
-        """`row` with the routes of its samples. Padding is routed freely."""
-        if not len(row.samples):
-            return row
-        recorded = [self._samples[sample] for sample in row.samples.tolist()]
-        shape = len(self._positions(row)), *recorded[0][0].shape[1:]
-        routes_TNK, open_S = np.full(shape, FREE, np.int16), self._slots(row)
-        for path, (source_TNK, slots) in zip(row.paths, recorded, strict=True):
+    def added_to(self, micro_batch: MicroBatch) -> MicroBatch:
+        """`micro_batch` with the routes of its samples. Padding is routed freely."""
+        if not len(micro_batch.samples):
+            return micro_batch
+        recorded = [self._samples[sample] for sample in micro_batch.samples.tolist()]
+        shape = len(self._positions(micro_batch)), *recorded[0][0].shape[1:]
+        routes_TNK, open_S = np.full(shape, FREE, np.int16), self._slots(micro_batch)
+        for path, (source_TNK, slots) in zip(micro_batch.paths, recorded, strict=True):
             wanted = open_S[path] != ELSEWHERE
-            # Only a group of one rank changes its rows within an attempt (memory/savings.py).
+            # Only a group of one rank changes its micro-batches within an attempt
+            # (memory/savings.py).
             assert (slots[wanted] != ELSEWHERE).all(), "another rank has recorded these routes"
             routes_TNK[open_S[path[wanted]]] = source_TNK[slots[wanted]]
             open_S[path] = ELSEWHERE  # a shared prefix is copied once
-        return dataclasses.replace(row, routes_TNK=torch.from_numpy(routes_TNK))
+        return dataclasses.replace(micro_batch, routes_TNK=torch.from_numpy(routes_TNK))
 
-    def _slots(self, row: MicroBatch) -> np.ndarray:
+    def _slots(self, micro_batch: MicroBatch) -> np.ndarray:
         """For each position, its index among those that this rank routes."""
-        own, slots_S = self._positions(row), np.full(len(row.ends_S), ELSEWHERE, np.int32)
+        own, slots_S = (
+            self._positions(micro_batch),
+            np.full(len(micro_batch.ends_S), ELSEWHERE, np.int32),
+        )
         slots_S[own.start : own.stop : own.step] = np.arange(len(own))
         return slots_S

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from torchtitan_rl_ft.trainer.group_link import GroupLink
-from torchtitan_rl_ft.trainer.losses.rows import MicroBatch
+from torchtitan_rl_ft.trainer.losses.micro_batch import MicroBatch
 
 TRAINING_PHASES = ("forward_backward", "reduce", "commit", "optimizer")
 A100_FLOPS = 312e12
@@ -32,11 +32,12 @@ class ModelFlops(NamedTuple):
             return cls(layers * 2 // 3 + 6 * adapter, head * 2 // 3, pair)
         return cls(layers, head, pair)
 
-    def count(self, row: MicroBatch) -> int:
-        pairs = int(row.positions_BS.sum()) + row.n_tokens  # ancestors, and the token itself
+    def count(self, micro_batch: MicroBatch) -> int:
+        # A token attends to its ancestors and to itself.
+        pairs = int(micro_batch.positions_BS.sum()) + micro_batch.n_tokens
         return (
-            self.per_token * row.n_tokens
-            + self.per_answer_token * len(row.tokens_A)
+            self.per_token * micro_batch.n_tokens
+            + self.per_answer_token * len(micro_batch.tokens_A)
             + self.per_attended_pair * pairs
         )
 
@@ -53,11 +54,11 @@ class _Work:
     flops: int = 0
     padded_tokens: int = 0
     samples: int = 0
-    rows: int = 0
+    micro_batches: int = 0
 
 
 class Throughput:
-    """Counts the rows of this rank, for `metrics.jsonl` and for TorchTitan's log line."""
+    """Counts the micro-batches of this rank, for `metrics.jsonl` and for TorchTitan's log line."""
 
     def __init__(self, processor: Any, flops: ModelFlops, dtype: str, link: GroupLink) -> None:
         """`processor` is TorchTitan's `MetricsProcessor`, and `dtype` that of the computation."""
@@ -67,14 +68,14 @@ class Throughput:
         processor.has_quantization = self._peak is None  # its switch for "mfu: N/A"
         self._step, self._unlogged = _Work(), _Work()
 
-    def count(self, row: MicroBatch) -> None:
-        flops = self._flops.count(row)
+    def count(self, micro_batch: MicroBatch) -> None:
+        flops = self._flops.count(micro_batch)
         for work in (self._step, self._unlogged):
-            work.tokens += row.n_tokens
+            work.tokens += micro_batch.n_tokens
             work.flops += flops
-        self._step.padded_tokens += row.input_BS.numel()
-        self._step.samples += len(row.samples)
-        self._step.rows += 1
+        self._step.padded_tokens += micro_batch.input_BS.numel()
+        self._step.samples += len(micro_batch.samples)
+        self._step.micro_batches += 1
 
     def end_step(self, step: int, metrics: dict[str, float]) -> dict[str, float]:
         """Log a step with these `metrics`, and return the keys to add to them. A collective.
@@ -87,7 +88,7 @@ class Throughput:
         self._log(step, metrics)
         self._memory.reset_peak_stats()
         seconds = sum(metrics.get(f"time/{phase}_s", 0.0) for phase in TRAINING_PHASES)
-        # Tensor-parallel ranks count the same rows.
+        # Tensor-parallel ranks count the same micro-batches.
         device_s = seconds * len(works) * self._processor.parallel_dims.non_data_parallel_size
         flops = sum(work.flops for work in works) / device_s
         found = {
@@ -98,7 +99,7 @@ class Throughput:
             "perf/rank_tokens": max(work.padded_tokens for work in works),
             "perf/rank_flops": float(max(work.flops for work in works)),
             "perf/rank_samples": max(work.samples for work in works),
-            "perf/rank_micro_batches": max(work.rows for work in works),
+            "perf/rank_micro_batches": max(work.micro_batches for work in works),
         }
         if self._peak is not None:
             found["perf/mfu_percent"] = 100 * flops / self._peak

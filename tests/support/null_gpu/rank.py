@@ -62,7 +62,7 @@ class Recorder:
         self.phase, self.since = phase, now
 
     def follow(self, trainer):
-        found, enter, run_rows = self.found, PhaseClock.enter, Attempt.run_rows
+        found, enter, run_micro_batches = self.found, PhaseClock.enter, Attempt.run_micro_batches
         train_step, forward_backward = trainer.train_step, trainer.forward_backward
 
         def step(batches):
@@ -83,14 +83,14 @@ class Recorder:
 
         def rows(*args):
             before = counters.read()
-            yield from run_rows(*args)
+            yield from run_micro_batches(*args)
             found.row_synchronizations += (counters.read() - before).synchronizations
 
         def phase(clock, name):
             self.enter(name)
             enter(clock, name)
 
-        patch(Attempt, "run_rows", rows)
+        patch(Attempt, "run_micro_batches", rows)
         patch(PhaseClock, "enter", phase)
         patch(trainer, "train_step", step)
         patch(trainer, "forward_backward", micro_batch)

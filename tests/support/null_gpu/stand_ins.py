@@ -17,7 +17,7 @@ from torchtitan_rl_ft.base.liveness.leases import replica_name
 from torchtitan_rl_ft.config.planning.passes import EXPERT_IMBALANCE
 from torchtitan_rl_ft.journal.client import LedgerClient
 from torchtitan_rl_ft.journal.specimens import Origins, Span
-from torchtitan_rl_ft.models.packed_layers import KEPT_ROWS, Paths
+from torchtitan_rl_ft.models.packed_layers import KEPT_MICRO_BATCHES, Paths
 from torchtitan_rl_ft.models.platform.patching import patch
 from torchtitan_rl_ft.models.titan_moe import RepeatableDispatcher
 from torchtitan_rl_ft.trainer.checkpoint import memory_snapshot
@@ -123,7 +123,7 @@ def longest_paths():
 
     def repeated(self, ends_S, *arguments):
         init(self, ends_S, *arguments)
-        room = KEPT_ROWS * len(ends_S) - sum(batch.numel() for batch in self._batches)
+        room = KEPT_MICRO_BATCHES * len(ends_S) - sum(batch.numel() for batch in self._batches)
         last_PL = self._batches[-1]
         added_PL = last_PL[:1].expand(max(0, room) // last_PL.shape[1], -1)
         self._batches[-1] = torch.cat([last_PL, added_PL])

@@ -27,7 +27,7 @@ from torchtitan_rl_ft.config.planning.trainer_options import (
     stored_dtype,
 )
 from torchtitan_rl_ft.config.resolve import Resolved
-from torchtitan_rl_ft.config.schema.titan_markers import ROW_MULTIPLE
+from torchtitan_rl_ft.config.schema.titan_markers import LENGTH_MULTIPLE
 from torchtitan_rl_ft.models.attention_size import Attention
 from torchtitan_rl_ft.models.head_split import split_heads
 from torchtitan_rl_ft.models.size import ModelSize
@@ -35,8 +35,9 @@ from torchtitan_rl_ft.models.size import ModelSize
 EXPERT_IMBALANCE = 2
 """With expert parallelism, the busiest rank is assumed to get this multiple of an even share."""
 
-RECURRENT_ROWS = 2
-"""A recurrent layer runs on up to this many times a row's tokens (models/packed_layers.py)."""
+RECURRENT_MICRO_BATCHES = 2
+"""A recurrent layer runs on up to this many times a micro-batch's tokens
+(models/packed_layers.py)."""
 
 GAPS = "fragmentation"
 """Freed tensors leave gaps in a pool, which add up to about the largest tensor of its peak."""
@@ -45,7 +46,7 @@ TIED_GAPS, UNTIED_GAPS = 1.2, 1.7
 """The multiples of that for a trained output layer, which are fitted to traces."""
 
 FEATURE_CACHE = 256 << 20
-"""For the images of a step's earlier rows. A trainer always keeps those of the last row."""
+"""For the images of a step's earlier micro-batches. A trainer always keeps the last one's."""
 
 CPU_LOGIT_BYTES, CPU_ENTROPY_BYTES = 21, 8
 """For each logit of a chunk, as benchmarks/loss_memory.py measures it."""
@@ -61,11 +62,11 @@ class Passes:
         self._ranks = job.sections.fault_tolerance.ranks_per_group
         self._tensor = tensor = job.get("parallelism.tensor_parallel_degree")
         self._context, self._expert = job.get(CONTEXT_DEGREE), job.get(EXPERT_DEGREE)
-        row = job.get("training.local_batch_size") * job.get("training.seq_len")
+        micro_batch = job.get("training.local_batch_size") * job.get("training.seq_len")
         if on_gpu:
-            row += -row % ROW_MULTIPLE
-        self._tokens = math.ceil(row / self._context)
-        chunk = loss_chunk(row, self._context, job.get(LOSS_CHUNK), on_gpu=on_gpu)
+            micro_batch += -micro_batch % LENGTH_MULTIPLE
+        self._tokens = math.ceil(micro_batch / self._context)
+        chunk = loss_chunk(micro_batch, self._context, job.get(LOSS_CHUNK), on_gpu=on_gpu)
         self._logits = min(self._tokens, chunk) * model.vocab_size
         self._recomputed = recomputed_layers(job, model.layers)
         # What Inductor saves is known for the loss, and for TorchTitan's dense layers.
@@ -77,7 +78,7 @@ class Passes:
         self._layer = model.largest_layer(tensor, self._expert if self._expert > 1 else tensor)
         # FSDP has two records of TorchTitan's tied embedding (trainer/replica/shards.py).
         self._records = 1 + (model.tied_embeddings and not model.wrapped)
-        # After GSPO's extra pass of the output layer, FSDP leaves that to the end of the row.
+        # After GSPO's extra pass of the output layer, FSDP leaves that to the micro-batch's end.
         self._reduces_head_last = job.sections.rl.loss == "gspo"
 
     def on_cpu(self) -> dict[str, int]:
@@ -153,7 +154,7 @@ class Passes:
         }
 
     def for_images(self) -> tuple[dict[str, int], dict[str, int]]:
-        """What a rank holds throughout, and its peak while it encodes an image, before a row."""
+        """What a rank holds throughout, and its peak while it encodes an image, before a pass."""
         model, keys = self._model, self._job.sections
         if not (model.tower and (tokens := image_tokens(self._job, model))):
             return {}, {}
@@ -276,7 +277,7 @@ class Passes:
         return (split + size * self._exchanged(kind)) // self._tensor + model.rotary_bytes
 
     def _recurrence(self) -> int:
-        return RECURRENT_ROWS * self._model.recurrence.activation_bytes(self._size)
+        return RECURRENT_MICRO_BATCHES * self._model.recurrence.activation_bytes(self._size)
 
     def _exchanged(self, kind: Attention) -> int:
         """The values that context parallelism adds: a second copy of the attention's output, and

@@ -21,15 +21,19 @@ CHUNK_PARTS = 4
 """A chunk shrinks at most by this factor, because smaller ones would be slow."""
 
 
-def loss_chunk(row_tokens: int, context_degree: int, gpu_tokens: int, *, on_gpu: bool) -> int:
-    """The most tokens of a row whose logits a rank holds at a time.
+def loss_chunk(
+    micro_batch_tokens: int, context_degree: int, gpu_tokens: int, *, on_gpu: bool
+) -> int:
+    """The most tokens of a micro-batch whose logits a rank holds at a time.
 
-    Context-parallel ranks divide a chunk. On a GPU a short row also has smaller chunks, because
-    its logits would take far more memory than the rest of its pass."""
+    Context-parallel ranks divide a chunk. On a GPU a short micro-batch also has smaller chunks,
+    because its logits would take far more memory than the rest of its pass."""
     parts = min(context_degree, CHUNK_PARTS)
     if not on_gpu:
         return CPU_CHUNK_TOKENS // parts
-    return max(1, min(gpu_tokens // parts, max(row_tokens, GPU_CHUNK_TOKENS) // CHUNK_PARTS))
+    return max(
+        1, min(gpu_tokens // parts, max(micro_batch_tokens, GPU_CHUNK_TOKENS) // CHUNK_PARTS)
+    )
 
 
 def recomputed_layers(job: Resolved, layers: int) -> int:

@@ -35,7 +35,7 @@ UNFUSED_RECURRENCE_BYTES = 320
 """What a recurrent layer moves in one pass without flash-linear-attention, for each element of a
 token's keys and values. A fit to the operators of Qwen3.5-4B on meta tensors."""
 
-CHUNK_BYTES, ROW_BYTES = 12, 32
+CHUNK_BYTES, MICRO_BATCH_BYTES = 12, 32
 """What a GPU moves for each weight to add a gradient to a sum in float32, and for a micro-batch,
 in which FSDP also casts the weight and copies the gradient twice."""
 
@@ -64,10 +64,12 @@ class TrainingTime:
         # With the reference model's pass, and that for the old log-probs of the later updates.
         self._forwards = 2 + (rl.kl_coef > 0) - 1 / rl.updates_per_batch
         self._recomputes = recomputed_layers(job, model.layers) / model.layers
-        row = job.get("training.local_batch_size") * job.get("training.seq_len")
-        full = max(self._length, row - self._length / 2)  # the next sample would not fit
-        self._rows = max(rl.updates_per_batch, self._tokens * self._tensor * self._context / full)
-        self._chunk = loss_chunk(row, self._context, job.get(LOSS_CHUNK), on_gpu=True)
+        micro_batch = job.get("training.local_batch_size") * job.get("training.seq_len")
+        full = max(self._length, micro_batch - self._length / 2)  # the next sample would not fit
+        self._micro_batches = max(
+            rl.updates_per_batch, self._tokens * self._tensor * self._context / full
+        )
+        self._chunk = loss_chunk(micro_batch, self._context, job.get(LOSS_CHUNK), on_gpu=True)
 
     @property
     def total_s(self) -> float:
@@ -76,14 +78,18 @@ class TrainingTime:
     @property
     def launch_s(self) -> float:
         passes = self._forwards + self._recomputes + 2
-        return self._rows * passes * self._model.layers * LAYER_LAUNCH_S
+        return self._micro_batches * passes * self._model.layers * LAYER_LAUNCH_S
 
     @property
     def sums_s(self) -> float:
         """Each micro-batch adds to the gradients, and each chunk of the loss to the output
         layer's."""
         model = self._model
-        moved = self._rows * ROW_BYTES * (model.adapter or model.parameters / self._ranks)
+        moved = (
+            self._micro_batches
+            * MICRO_BATCH_BYTES
+            * (model.adapter or model.parameters / self._ranks)
+        )
         moved += 0 if model.adapter else self._tokens / self._chunk * CHUNK_BYTES * model.head
         return moved / BYTES_PER_S
 
@@ -132,4 +138,4 @@ class TrainingTime:
         )
         gathers = self._forwards + (job.get("parallelism.fsdp_reshard_after_forward") != "never")
         reduced = 0 if model.adapter else ITEM_BYTES[job.get("training.mixed_precision_reduce")]
-        return self._rows * (gathers * self._size + reduced) * byte_s
+        return self._micro_batches * (gathers * self._size + reduced) * byte_s

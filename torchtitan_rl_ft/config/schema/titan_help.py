@@ -8,11 +8,11 @@ TITAN_HELP: dict[str, dict[str, str]] = {
             'most a quarter of its micro-batch. job.layout = "auto" raises it if memory is free.'
         ),
         "local_batch_size": (
-            "Rows of up to seq_len tokens in one rank's micro-batch. Lower it to save memory; the "
-            "batch of a step stays the same."
+            "One rank's micro-batch has room for this many times seq_len tokens. Lower it to save "
+            "memory; the batch of a step stays the same."
         ),
         "seq_len": (
-            "Maximum tokens in a row, into which the trainer packs samples. It must be at least "
+            "Maximum tokens in one sample, with its prompt. It must be at least "
             "rollout.max_prompt_tokens + rollout.max_response_tokens."
         ),
         "max_norm": (
@@ -107,7 +107,7 @@ TITAN_HELP: dict[str, dict[str, str]] = {
             "train through transformers refuse full_dtensor."
         ),
         "context_parallel_degree": (
-            "Ranks that split the tokens of each row, so that long samples fit in memory "
+            "Ranks that split the tokens of each micro-batch, so that long samples fit in memory "
             "(docs/reference/context-parallelism.md)."
         ),
         "expert_parallel_degree": (

@@ -28,16 +28,16 @@ from torchtitan_rl_ft.config.markers import (
 )
 from torchtitan_rl_ft.config.ranges import NOT_NEGATIVE, POSITIVE
 
-ROW_MULTIPLE = 128
+LENGTH_MULTIPLE = 128
 
 
-def _longest_row(job: JobValues) -> int:
+def _longest_seq_len(job: JobValues) -> int:
     longest = job.get("rollout.max_prompt_tokens") + job.get("rollout.max_response_tokens")
-    return -(-longest // ROW_MULTIPLE) * ROW_MULTIPLE
+    return -(-longest // LENGTH_MULTIPLE) * LENGTH_MULTIPLE
 
 
 _SEQ_LEN = Computed(
-    f"the sum of both token limits, rounded up to a multiple of {ROW_MULTIPLE}", _longest_row
+    f"the sum of both token limits, rounded up to a multiple of {LENGTH_MULTIPLE}", _longest_seq_len
 )
 _CONTEXT = "parallelism.context_parallel_degree"
 _ALREADY_BALANCED = OnlyDefault("ranks divide attention by heads, which needs no balancing")

@@ -13,7 +13,7 @@ from torchtitan_rl_ft.config.derived.start_state import holds_run
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.origins import Source
 from torchtitan_rl_ft.config.resolve import Resolved
-from torchtitan_rl_ft.config.schema.titan_markers import ROW_MULTIPLE
+from torchtitan_rl_ft.config.schema.titan_markers import LENGTH_MULTIPLE
 from torchtitan_rl_ft.job.preflight import checks
 from torchtitan_rl_ft.job.preflight.rules.job import CheckedJob, Machine
 from torchtitan_rl_ft.models.hf_config import ModelConfigError, read_hf_config
@@ -63,7 +63,7 @@ def _needed(job: Resolved) -> int:
         with contextlib.suppress(ModelConfigError):  # that of a hub model is known only now
             context = context_length(read_hf_config(inputs.context.model_path))
             response = rollout.longest_sample - rollout.max_prompt_tokens
-            room = min(room, context - context % ROW_MULTIPLE - response)
+            room = min(room, context - context % LENGTH_MULTIPLE - response)
         found = inputs.survey_above(rollout.max_prompt_tokens - added)
         lengths = [length for length, _ in found.long]
         lengths += (n for each in inputs.held_out_lengths.values() for n in each)

@@ -1,4 +1,4 @@
-"""Settings of torch.compile for rows whose length varies."""
+"""Settings of torch.compile for micro-batches whose length varies."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from torchtitan_rl_ft.models.platform.triton_tuning import choose_without_timing
 
 VARIANTS = 128
 """How often one function may be compiled. A job needs a variant for each kind of layer and each
-kind of pass, and more for rows that need 64-bit indices. torch's own limit is 8."""
+kind of pass, and more for micro-batches that need 64-bit indices. torch's own limit is 8."""
 
 _LENGTHS = (
     # Layers, with or without activation checkpointing
@@ -35,7 +35,7 @@ _LENGTHS = (
     # What these inputs are views of
     r"(?!L\['self'\]).*\._base$",
 )
-"""The inputs that depend on a row's length, as Dynamo names them, and the dimension that does."""
+"""The inputs that depend on a micro-batch's length, by Dynamo's names, and in which dimension."""
 
 
 @functools.cache

@@ -1,6 +1,6 @@
-"""Attention over a packed row, with one mask rule for FlexAttention and for the CPU.
+"""Attention over a micro-batch, with one mask rule for FlexAttention and for the CPU.
 
-A packed row is a prefix tree in depth-first order (trainer/losses/packing.py). `ends_S[k]` is the
+A micro-batch is a prefix tree in depth-first order (trainer/losses/packing.py). `ends_S[k]` is the
 index after the last descendant of token k, so a query attends to itself and its ancestors.
 """
 
@@ -35,8 +35,9 @@ def _rule(ends_S: torch.Tensor, oldest_S: torch.Tensor | None, positions_S: Any)
 
 
 class DenseBlocks:
-    """The mask of a row as one dense bias per block of queries, over the keys that the block can
-    see. Its size grows with row length times sample length, not with the square of the row."""
+    """The mask of a micro-batch as one dense bias per block of queries, over the keys that the
+    block can see. Its size grows with micro-batch length times sample length, not with the square
+    of the micro-batch."""
 
     def __init__(self, ends_S: torch.Tensor, rule: Rule) -> None:
         self.rule = rule
@@ -75,7 +76,7 @@ class BlockwiseAttention(ScaledDotProductAttention):
         options: dict[str, Any] = {"scale": scale, "enable_gqa": enable_gqa}
         if attention_masks is None:
             return super().forward(q_BLNH, k_BLNH, v_BLNH, **options, **kwargs)
-        if torch.compiler.is_compiling():  # blocks of varying sizes would recompile for each row
+        if torch.compiler.is_compiling():  # blocks of varying sizes would recompile for each pass
             index = torch.arange(q_BLNH.shape[1], device=q_BLNH.device)
             mask = attention_masks.rule(index[:, None], index[None, :])
             q, k, v = (x.transpose(1, 2) for x in (q_BLNH, k_BLNH, v_BLNH))
@@ -97,19 +98,22 @@ def packed_mask(
     positions_S: Any = None,
     window: int | None = None,
 ) -> BlockMask | DenseBlocks:
-    """The `attention_masks` of a packed row for a model with this inner attention config. A sliding
-    `window` counts positions in a sample, not in the row, and includes the query."""
+    """The `attention_masks` of a micro-batch for a model with this inner attention config. A
+    sliding `window` counts positions in a sample, not in the micro-batch, and includes the
+    query."""
     oldest_S = None if window is None else positions_S - window + 1
     if not isinstance(inner_attention, FlexAttention.Config):
         return DenseBlocks(ends_S, _rule(ends_S, oldest_S, positions_S))
     unchecked = inner_attention.kernel_options.get("IS_DIVISIBLE")
-    if unchecked and len(ends_S) % (block := row_multiple(inner_attention)):
-        raise ValueError(f"a row of {len(ends_S)} tokens must be padded to a multiple of {block}")
+    if unchecked and len(ends_S) % (block := length_multiple(inner_attention)):
+        raise ValueError(
+            f"a micro-batch of {len(ends_S)} tokens must be padded to a multiple of {block}"
+        )
     return _block_mask(ends_S, oldest_S, positions_S, *_block_sizes(inner_attention))
 
 
-def row_multiple(inner_attention: object) -> int:
-    """The number that the length of a row should be a multiple of."""
+def length_multiple(inner_attention: object) -> int:
+    """The number that the length of a micro-batch should be a multiple of."""
     flex = isinstance(inner_attention, FlexAttention.Config)
     return math.lcm(*_block_sizes(inner_attention)) if flex else 8
 
@@ -143,7 +147,7 @@ def _block_mask(
         *_listed(some_QK & ~full_QK),
         *_listed(full_QK),
         BLOCK_SIZE=(query_block, key_block),
-        mask_mod=lambda row, head, query, key: rule(query, key),
+        mask_mod=lambda batch, head, query, key: rule(query, key),
         seq_lengths=(length, length),
     )
 

@@ -133,5 +133,6 @@ def attention_config() -> Any:
 
     if needed():
         return BlockwiseAttention.Config()
-    # Rows are padded to whole blocks. Compiled for any length, kernels would check their bounds.
+    # Micro-batches are padded to whole blocks. Compiled for any length, kernels would check their
+    # bounds.
     return FlexAttention.Config(kernel_options={"IS_DIVISIBLE": True})

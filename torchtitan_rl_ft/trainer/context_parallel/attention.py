@@ -1,7 +1,7 @@
 """Exchanges a rank's tokens for its heads before attention, and back after it.
 
-Dimension key: B = 1 row, S positions, R ranks, L = S / R, N heads, H head size, K key-value heads,
-G query heads of one of those, W = N x H.
+Dimension key: B = 1 micro-batch, S positions, R ranks, L = S / R, N heads, H head size, K key-value
+heads, G query heads of one of those, W = N x H.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from torchtitan_rl_ft.models.head_split import split_heads
 
 
 def exchange_heads(attention: Any, group: dist.ProcessGroup) -> None:
-    """Make an inner attention module take and return the tokens of a `RowPart`."""
+    """Make an inner attention module take and return the tokens of a `ContextPart`."""
     attention.__class__ = _exchanging(type(attention), group.group_name, group.size())
 
 

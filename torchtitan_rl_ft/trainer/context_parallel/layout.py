@@ -1,4 +1,4 @@
-"""Which ranks of a replica group share a row, and the model that splits it among them."""
+"""Which ranks of a replica group share a micro-batch, and the model that splits it among them."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any, override
 from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 
 from torchtitan_rl_ft.trainer.context_parallel.attention import exchange_heads
-from torchtitan_rl_ft.trainer.context_parallel.row_part import RowPart
+from torchtitan_rl_ft.trainer.context_parallel.part import ContextPart
 from torchtitan_rl_ft.trainer.replica.shards import DataParallel
 from torchtitan_rl_ft.trainer.titan import ParallelDims, Trainer
 
@@ -25,21 +25,21 @@ class GroupLayout(ParallelDims):
             mesh = init_device_mesh(
                 self.world_mesh.device_type,
                 (asked.dp_replicate * asked.dp_shard, asked.cp, asked.tp),
-                mesh_dim_names=("rows", "context", "tensor"),
+                mesh_dim_names=("data", "context", "tensor"),
             )
-            self._own_meshes = {name: mesh[name] for name in ("rows", "context")}
+            self._own_meshes = {name: mesh[name] for name in ("data", "context")}
 
     def data_parallel(self) -> DataParallel:
-        """This rank among those that compute other rows."""
+        """This rank among those that compute other micro-batches."""
         if not self.asked.dp_enabled:
             return DataParallel()
-        mesh = self._own_meshes["rows"] if self.asked.cp_enabled else self.get_mesh("batch")
+        mesh = self._own_meshes["data"] if self.asked.cp_enabled else self.get_mesh("batch")
         return DataParallel(mesh.get_local_rank(), mesh.size(), mesh.get_group())
 
-    def split_rows(self, model: Any) -> None:
+    def split_context(self, model: Any) -> None:
         """Call this before tensor parallelism, which wraps each layer's forward method."""
         mesh = self._own_meshes["context"]
-        model.row_part = RowPart(mesh.get_local_rank(), mesh.size(), mesh.get_group())
+        model.context_part = ContextPart(mesh.get_local_rank(), mesh.size(), mesh.get_group())
         for name, module in model.named_modules():
             if name.endswith("inner_attention"):
                 exchange_heads(module, mesh.get_group())
@@ -56,14 +56,14 @@ class GroupLayout(ParallelDims):
         return self.asked.non_data_parallel_size
 
 
-def with_split_rows(config: Trainer.Config) -> Any:
+def with_split_context(config: Trainer.Config) -> Any:
     """Return a trainer's config whose models honour the context-parallel degree."""
     spec = config.model_spec
     if spec is None or config.parallelism.context_parallel_degree == 1:
         return config
 
     def parallelize(model: Any, *, parallel_dims: GroupLayout, **settings: Any) -> Any:
-        parallel_dims.split_rows(model)
+        parallel_dims.split_context(model)
         return spec.parallelize_fn(model, parallel_dims=parallel_dims, **settings)
 
     splitting = dataclasses.replace(spec, parallelize_fn=parallelize)

@@ -30,7 +30,12 @@ from torchtitan_rl_ft.base.liveness.thresholds import (
 )
 from torchtitan_rl_ft.journal.records import SealedBatch
 from torchtitan_rl_ft.journal.specimens import Origins, Span, Specimen, allowed_gap, engine_names
-from torchtitan_rl_ft.trainer.losses.rows import INFERENCE_LOGPROB, OLD_LOGPROB, WEIGHT, MicroBatch
+from torchtitan_rl_ft.trainer.losses.micro_batch import (
+    INFERENCE_LOGPROB,
+    OLD_LOGPROB,
+    WEIGHT,
+    MicroBatch,
+)
 
 COLUMNS, CELLS = "engine gaps", 256
 WIDTH = 2 + 2 * CELLS
@@ -137,14 +142,14 @@ class EngineGaps:
         corrupt."""
         self._key = None
 
-    def record(self, rows: MicroBatch, logprobs: torch.Tensor) -> None:
+    def record(self, micro_batch: MicroBatch, logprobs: torch.Tensor) -> None:
         """Record the gaps of one micro-batch, given the trainer's `logprobs` in host memory.
 
         Computing the same spans again replaces their earlier gaps instead of adding to them.
         """
         if not len(self._starts):
             return
-        labels, tokens = rows.labels_BAC[0].numpy(), rows.tokens_A
+        labels, tokens = micro_batch.labels_BAC[0].numpy(), micro_batch.tokens_A
         own = logprobs.flatten()[: len(tokens)].float().numpy()
         old = labels[:, OLD_LOGPROB]
         # After the batch's first update the weights have moved, so use the log-probs from before

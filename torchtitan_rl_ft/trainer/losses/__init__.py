@@ -12,11 +12,11 @@ A user's loss needs no change here: see `rl.loss_function`. To add a built-in on
     policy_loss.py   log-probs, ratios, the KL term, weights and statistics around them
     entropy.py       the entropy with a gradient, for its bonus
     reference.py     the frozen reference policy of the KL term
-    batching.py      splits a rank's samples into micro-batches (rows.py) of one row each
-    row_shapes.py    the row lengths that attention and parallelism allow
-    packing.py       packs samples into a row
-    packed_loss.py   runs the model and the loss on a row
+    batching.py      splits a rank's samples into micro-batches (micro_batch.py)
+    shapes.py        the lengths of micro-batches that attention and parallelism allow
+    packing.py       packs samples into a micro-batch
+    packed_loss.py   runs the model and the loss on a micro-batch
     logprobs.py      the same without gradients, for the log-probs
     recorder.py      the loss of such a pass
-    warm_up.py       dummy rows that trigger compilation
+    warm_up.py       dummy micro-batches that trigger compilation
 """

@@ -1,7 +1,7 @@
 """Splits a rank's samples into micro-batches.
 
-A micro-batch is one *row*: a single sequence into which `packing.py` packs several samples. This
-module decides which samples share a row, and to what length the row is padded.
+`packing.py` packs several samples into each micro-batch. This module decides which samples share
+one, and to what length it is padded.
 """
 
 from __future__ import annotations
@@ -14,30 +14,31 @@ from dataclasses import dataclass
 import numpy as np
 
 from torchtitan_rl_ft.journal.records import SealedBatch
-from torchtitan_rl_ft.trainer.losses.packing import Branch, pack, plan_rows, round_up
-from torchtitan_rl_ft.trainer.losses.rows import MicroBatch
+from torchtitan_rl_ft.trainer.losses.micro_batch import MicroBatch
+from torchtitan_rl_ft.trainer.losses.packing import Branch, pack, plan_micro_batches, round_up
 
 Plan = list[list[Branch]]
-"""The rows of one rank, each as the list of the samples that are packed into it."""
+"""The micro-batches of one rank, each as the list of the samples that are packed into it."""
 
 
 @dataclass(kw_only=True)
 class MicroBatcher:
-    """Splits samples into packed rows that fit into the memory planned for a micro-batch.
+    """Splits samples into micro-batches that fit into the memory that is planned for one.
 
     Attributes:
-        rows: A micro-batch has room for this many samples of `seq_len` tokens.
+        full_samples: A micro-batch has room for this many samples of `seq_len` tokens.
         seq_len: The greatest number of input tokens in one sample.
-        multiple: Each row is padded to a multiple of this length.
-        shortest: Each row is padded to at least this length.
-        fill: Whether rows use all of their room. If False, a row has room only for `rows` samples
-            as long as the batch's longest (but for at least `seq_len` tokens), which saves memory.
-        fixed: Whether every row is padded to the same length.
-        limit: The greatest number of tokens in a row of several samples, or 0 for no limit. It is
-            set after a pass has run out of memory.
+        multiple: Each micro-batch is padded to a multiple of this length.
+        shortest: Each micro-batch is padded to at least this length.
+        fill: Whether micro-batches use all of their room. If False, a micro-batch has room only for
+            `full_samples` samples as long as the batch's longest (but for at least `seq_len`
+            tokens), which saves memory.
+        fixed: Whether every micro-batch is padded to the same length.
+        limit: The greatest number of tokens in a micro-batch of several samples, or 0 for no limit.
+            It is set after a pass has run out of memory.
     """
 
-    rows: int
+    full_samples: int
     seq_len: int
     multiple: int = 8
     shortest: int = 8
@@ -58,18 +59,18 @@ class MicroBatcher:
         inputs = np.maximum(batch.lengths() - 1, 0)
         capacity = self._capacity(batch, int(inputs.max(initial=0)))
         most_answers = capacity if self.fill else math.inf
-        # Plan the rows of all ranks in up to two ways, and use the way that runs faster.
-        layouts = [[plan_rows(batch, view, capacity, most_answers) for view in views]]
-        needs_several_rows = max(map(len, layouts[0])) > 1
-        if len(views) > 1 and needs_several_rows:
+        # Plan the micro-batches of all ranks in up to two ways, and use the way that runs faster.
+        layouts = [[plan_micro_batches(batch, view, capacity, most_answers) for view in views]]
+        needs_several = max(map(len, layouts[0])) > 1
+        if len(views) > 1 and needs_several:
             layouts.append([_first_fit(batch, view, inputs, capacity) for view in views])
 
-        def size(row: list[Branch]) -> int:
-            return sum(int(inputs[sample]) - shared for sample, shared in row)
+        def size(branches: list[Branch]) -> int:
+            return sum(int(inputs[sample]) - shared for sample, shared in branches)
 
         def lockstep_tokens(plans: list[Plan]) -> int:
             """Estimate the time of these plans in tokens. The ranks run in lockstep, so each
-            micro-batch takes as long as the longest row of any rank."""
+            micro-batch takes as long as the longest of any rank."""
             sizes = [sorted(map(size, plan), reverse=True) for plan in plans]
             return sum(map(max, itertools.zip_longest(*sizes, fillvalue=0)))
 
@@ -77,30 +78,30 @@ class MicroBatcher:
         plan = sorted(plans[rank], key=size, reverse=True)
         n_micro_batches = max(1, *map(len, plans))
         plan += [[]] * (n_micro_batches - len(plan))
-        return (pack(batch, row, self.row_length(size(row))) for row in plan)
+        return (pack(batch, branches, self.padded_length(size(branches))) for branches in plan)
 
-    def row_length(self, tokens: int) -> int:
-        """Return the padded length of a row that holds `tokens` tokens."""
-        least = self.limited(self.rows * self.seq_len) if self.fixed else self.shortest
+    def padded_length(self, tokens: int) -> int:
+        """Return the length of a padded micro-batch that holds `tokens` tokens."""
+        least = self.limited(self.full_samples * self.seq_len) if self.fixed else self.shortest
         return round_up(max(tokens, least), self.multiple)
 
     def limited(self, tokens: int) -> int:
         """Return `tokens`, but at most `limit`, if a limit is set."""
         return min(tokens, self.limit) if self.limit else tokens
 
-    def half_of(self, row: MicroBatch) -> int:
-        """Return the value of `limit` that would halve `row`, which has run out of memory. Return 0
-        if the row cannot be divided."""
+    def half_of(self, micro_batch: MicroBatch) -> int:
+        """Return the value of `limit` that would halve `micro_batch`, which has run out of memory.
+        Return 0 if the micro-batch cannot be divided."""
         if self.fixed:
-            samples_per_row = self.limited(self.rows * self.seq_len) // self.seq_len
-            return samples_per_row // 2 * self.seq_len
-        return row.n_tokens // 2 if len(row.samples) > 1 else 0
+            samples = self.limited(self.full_samples * self.seq_len) // self.seq_len
+            return samples // 2 * self.seq_len
+        return micro_batch.n_tokens // 2 if len(micro_batch.samples) > 1 else 0
 
     def _capacity(self, batch: SealedBatch, longest: int) -> int:
-        """Return how many tokens a row may hold, given the number of inputs of the `longest`
-        sample.
+        """Return how many tokens a micro-batch may hold, given the number of inputs of the
+        `longest` sample.
 
-        That is at most `rows * seq_len`, the size for which memory is planned.
+        That is at most `full_samples * seq_len`, the size for which memory is planned.
         """
         if longest > self.seq_len:
             raise ValueError(
@@ -111,20 +112,24 @@ class MicroBatcher:
             tokens_per_sample = self.seq_len
         else:
             tokens_per_sample = min(self.seq_len, round_up(longest, 8))
-        return self.limited(max(self.seq_len, self.rows * tokens_per_sample))
+        return self.limited(max(self.seq_len, self.full_samples * tokens_per_sample))
 
 
 def _first_fit(batch: SealedBatch, view: np.ndarray, inputs: np.ndarray, capacity: int) -> Plan:
-    """Plan rows by putting each sample, longest first, into the first row that has room for it.
+    """Plan micro-batches by putting each sample, longest first, into the first one that has room
+    for it.
 
-    `view` has the indices of one rank's samples. Such rows are fuller than rows that are filled in
-    that order, but their samples share fewer prefixes.
+    `view` has the indices of one rank's samples. Such micro-batches are fuller than those that are
+    filled in that order, but their samples share fewer prefixes.
     """
     sizes = inputs[view]
     used = np.zeros(len(view), np.int64)
-    row_of = np.empty_like(used)
+    place_of = np.empty_like(used)
     for i in np.argsort(-sizes, kind="stable"):
         has_room = (used + sizes[i] <= capacity) | (used == 0)
-        row_of[i] = np.argmax(has_room)
-        used[row_of[i]] += sizes[i]
-    return [row for i in np.unique(row_of) for row in plan_rows(batch, view[row_of == i], capacity)]
+        place_of[i] = np.argmax(has_room)
+        used[place_of[i]] += sizes[i]
+    plan: Plan = []
+    for place in np.unique(place_of):
+        plan += plan_micro_batches(batch, view[place_of == place], capacity)
+    return plan

@@ -1,7 +1,8 @@
-"""The loss of a packed row, with logits for answer tokens only and one chunk at a time.
+"""The loss of a micro-batch, with logits for answer tokens only and one chunk at a time.
 
-With a vocabulary of 151,936, the loss of a row of 9,216 tokens peaks at 3.1 GiB. That is the peak
-of one chunk, so it does not grow with the row (`python -m benchmarks.loss_memory`).
+With a vocabulary of 151,936, the loss of a micro-batch of 9,216 tokens peaks at 3.1 GiB. That is
+the peak of one chunk, so it does not grow with the micro-batch
+(`python -m benchmarks.loss_memory`).
 """
 
 from __future__ import annotations
@@ -18,32 +19,39 @@ from torchtitan_rl_ft.models.platform.copies import to_device
 from torchtitan_rl_ft.models.platform.packed_attention import packed_mask
 from torchtitan_rl_ft.models.platform.patching import patch
 from torchtitan_rl_ft.models.wrapper import WrappedDecoder
-from torchtitan_rl_ft.trainer.context_parallel.row_part import RowPart, part_of
-from torchtitan_rl_ft.trainer.losses.policy_loss import PolicyLoss
-from torchtitan_rl_ft.trainer.losses.recorder import RecordingLoss
-from torchtitan_rl_ft.trainer.losses.rows import (
+from torchtitan_rl_ft.trainer.context_parallel.part import ContextPart, part_of
+from torchtitan_rl_ft.trainer.losses.micro_batch import (
     SAMPLE_LOG_RATIO,
     WEIGHT,
     MicroBatch,
 )
+from torchtitan_rl_ft.trainer.losses.policy_loss import PolicyLoss
+from torchtitan_rl_ft.trainer.losses.recorder import RecordingLoss
 from torchtitan_rl_ft.trainer.titan import BaseLoss, ChunkedLossWrapper
 
 
 def packed_loss(
-    model: Any, loss: BaseLoss, row: MicroBatch, labels_BAC: torch.Tensor, chunk_tokens: int = 0
+    model: Any,
+    loss: BaseLoss,
+    micro_batch: MicroBatch,
+    labels_BAC: torch.Tensor,
+    chunk_tokens: int = 0,
 ) -> torch.Tensor:
-    """Run the TorchTitan decoder `model` on `row`, on the device of the labels.
+    """Run the TorchTitan decoder `model` on `micro_batch`, on the device of the labels.
 
     The output layer's backward pass runs here, chunk by chunk; `backward()` of the result runs the
     rest. FSDP ranks may have different numbers of chunks: only the last one reduces gradients.
 
-    Under context parallelism, the gradients are those of this rank's part of the row. The result's
-    value, and all that `loss` records, are those of the whole row.
+    Under context parallelism, the gradients are those of this rank's part of the micro-batch. The
+    result's value, and all that `loss` records, are those of the whole micro-batch.
     """
     device, answers, part = labels_BAC.device, labels_BAC.shape[1], part_of(model)
-    own_A, predictors_A = part.answers(row.predictors_A)
+    own_A, predictors_A = part.answers(micro_batch.predictors_A)
     limit = loss_chunk(
-        row.input_BS.shape[1], part.degree, row.chunk_tokens, on_gpu=device.type != "cpu"
+        micro_batch.input_BS.shape[1],
+        part.degree,
+        micro_batch.chunk_tokens,
+        on_gpu=device.type != "cpu",
     )
     chunks = max(1, -(-len(own_A) // (chunk_tokens or limit)))
     # Chunks have one size. It is at least 2, because a compiled loss would specialize on 1. The
@@ -51,7 +59,7 @@ def packed_loss(
     padding = max(-len(own_A) % chunks, 2 - len(own_A))
     own_A = to_device(F.pad(own_A, (0, padding), value=answers), device)
     predictors_A = to_device(F.pad(predictors_A, (0, padding)), device)
-    hidden_BAD = _select(_hidden_states(model, row, device), predictors_A)
+    hidden_BAD = _select(_hidden_states(model, micro_batch, device), predictors_A)
     labels_BAC = F.pad(labels_BAC, (0, 0, 0, 1))
 
     def run_head(loss_fn: Any, hidden_BAD: torch.Tensor) -> torch.Tensor:
@@ -68,13 +76,13 @@ def packed_loss(
             run_head(loss.recorder, hidden_BAD.detach())
         logprobs_A = F.pad(torch.cat(logprobs)[:answers], (0, 1))
         labels_BAC[0, :, SAMPLE_LOG_RATIO] = _sample_log_ratios(
-            loss, logprobs_A, labels_BAC[0], [*row.answer_lengths, 1]
+            loss, logprobs_A, labels_BAC[0], [*micro_batch.answer_lengths, 1]
         )
     return run_head(loss, hidden_BAD)
 
 
 class _PartialLoss:
-    """Holds back the results of one rank's chunks, so that `loss` records only whole rows."""
+    """Holds back the results of one rank's chunks, so that `loss` records whole micro-batches."""
 
     def __init__(self, loss: RecordingLoss) -> None:
         self._loss = loss
@@ -88,9 +96,9 @@ class _PartialLoss:
         return value, {}
 
     @torch.no_grad()
-    def complete(self, part: RowPart, own_A: torch.Tensor, answers: int) -> torch.Tensor:
-        """Add the other ranks' results, and return the row's loss. `own_A` has the places of this
-        rank's log-probs among the row's `answers`."""
+    def complete(self, part: ContextPart, own_A: torch.Tensor, answers: int) -> torch.Tensor:
+        """Add the other ranks' results, and return the micro-batch's loss. `own_A` has the places
+        of this rank's log-probs among the micro-batch's `answers`."""
         values, stats, own = (torch.stack(each) for each in zip(*self._chunks, strict=True))
         logprobs_A = own.new_zeros(answers + 1).index_copy_(0, own_A, own.flatten())
         value, stats, logprobs_A = part.sum(values.sum(), stats.sum(0), logprobs_A)
@@ -114,19 +122,22 @@ def _sample_log_ratios(
     return means_N.repeat_interleave(lengths_N, output_size=len(labels_AC))
 
 
-def _hidden_states(model: Any, row: MicroBatch, device: torch.device) -> torch.Tensor:
-    input_BS, positions_BS = to_device(row.input_BS, device), to_device(row.positions_BS, device)
+def _hidden_states(model: Any, micro_batch: MicroBatch, device: torch.device) -> torch.Tensor:
+    input_BS, positions_BS = (
+        to_device(micro_batch.input_BS, device),
+        to_device(micro_batch.positions_BS, device),
+    )
     if isinstance(model, WrappedDecoder):
-        mask = model.packed_row(row.ends_S, positions_BS[0], row.n_tokens)
+        mask = model.packing(micro_batch.ends_S, positions_BS[0], micro_batch.n_tokens)
     else:
-        ends_S = to_device(row.ends_S, device)
+        ends_S = to_device(micro_batch.ends_S, device)
         mask = packed_mask(model.config.first_attention.inner_attention, ends_S)
     own = part_of(model).tokens
     inputs = {"positions": own(positions_BS)}
-    if row.features_BSD is not None:
-        inputs["features"] = own(row.features_BSD)
-    if row.rope_3S is not None:
-        inputs["positions"] = own(to_device(row.rope_3S, device))[:, None]
+    if micro_batch.features_BSD is not None:
+        inputs["features"] = own(micro_batch.features_BSD)
+    if micro_batch.rope_3S is not None:
+        inputs["positions"] = own(to_device(micro_batch.rope_3S, device))[:, None]
     patch(model, "_skip_lm_head", True)
     try:
         with never_unfused():

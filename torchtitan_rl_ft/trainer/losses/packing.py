@@ -1,16 +1,18 @@
-"""Pack samples into one row per micro-batch, storing shared prefixes once.
+"""Pack samples into micro-batches, storing shared prefixes once.
 
-The row is the prefix tree of its samples in depth-first order. For the inputs `a b c`, `a b d e`
-and `f g`:
+The micro-batch is the prefix tree of its samples in depth-first order. For the inputs `a b c`,
+`a b d e` and `f g`:
 
     input      a b c d e f g
     position   0 1 2 2 3 0 1
     end        5 5 3 5 5 7 7     the index after the token's last descendant
 
 Each token attends to its ancestors (models/platform/packed_attention.py), so its hidden state is
-the same as in a row of its own. Dimension key: S positions, A answer tokens, C label channels.
+the same as in a micro-batch of its own.
 
-With 8 short answers per prompt, a packed row took a fifth of the time and memory of one row per
+Dimension key: S positions, A answer tokens, C label channels.
+
+With 8 short answers per prompt, packing took a fifth of the time and memory of one padded row per
 sample on a CPU, with the same gradient.
 """
 
@@ -25,26 +27,26 @@ import torch
 from torchtitan_rl_ft.journal.records import SealedBatch
 from torchtitan_rl_ft.journal.views import common_prefix
 from torchtitan_rl_ft.models.images.tokens import find_images, rope_positions
-from torchtitan_rl_ft.trainer.losses.rows import MicroBatch, token_labels
+from torchtitan_rl_ft.trainer.losses.micro_batch import MicroBatch, token_labels
 
 
 class Branch(NamedTuple):
-    """A sample in a row. Its first `shared` inputs are those of the sample before it."""
+    """A sample in a micro-batch. Its first `shared` inputs are those of the sample before it."""
 
     sample: int
     shared: int
 
 
-def plan_rows(
+def plan_micro_batches(
     batch: SealedBatch, samples: np.ndarray, capacity: int, most_answers: float = math.inf
 ) -> list[list[Branch]]:
-    """Fill rows of at most `capacity` positions with `samples`, in the given order.
+    """Fill micro-batches of at most `capacity` positions with `samples`, in the given order.
 
     Any order is correct; that of `journal.views.prefix_views` shares the most. Answer tokens need
-    memory even where they share a position, so `most_answers` limits those of a row.
+    memory even where they share a position, so `most_answers` limits those of a micro-batch.
     """
     tokens, offsets = batch.arrays["tokens"], batch.arrays["sample_offsets"].tolist()
-    rows: list[list[Branch]] = []
+    micro_batches: list[list[Branch]] = []
     previous, used, answers = tokens[:0], 0, 0
     for sample in samples.tolist():
         inputs = tokens[offsets[sample] : offsets[sample + 1]][:-1]
@@ -52,17 +54,21 @@ def plan_rows(
         while 0 < shared < len(inputs) and max(inputs[shared - 1], inputs[shared]) < 0:
             shared -= 1  # different images may begin with the same ids
         own = np.count_nonzero(batch.arrays["loss_mask"][offsets[sample] : offsets[sample + 1]])
-        if not rows or used + len(inputs) - shared > capacity or answers + own > most_answers:
-            rows.append([])
+        if (
+            not micro_batches
+            or used + len(inputs) - shared > capacity
+            or answers + own > most_answers
+        ):
+            micro_batches.append([])
             shared = used = answers = 0
-        rows[-1].append(Branch(sample, shared))
+        micro_batches[-1].append(Branch(sample, shared))
         previous, used, answers = inputs, used + len(inputs) - shared, answers + own
-    return rows
+    return micro_batches
 
 
 def pack(batch: SealedBatch, branches: list[Branch], length: int) -> MicroBatch:
-    """One row of `plan_rows`, padded to `length`. Without branches it is padding only, and adds
-    nothing to the loss."""
+    """One micro-batch of `plan_micro_batches`, padded to `length`. Without branches it is padding
+    only, and adds nothing to the loss."""
     tokens, offsets = batch.arrays["tokens"], batch.arrays["sample_offsets"].tolist()
     index = np.arange(length)
     inputs, positions, path = (np.zeros(length, np.int64) for _ in range(3))

@@ -11,8 +11,8 @@ Each token has up to four log-probs:
   with `decoupled`, the trainer's own before the batch's first update.
 * The *reference* log-prob comes from the frozen reference policy, or from the teacher.
 
-Dimension key: B = 1 row, A answer tokens, V vocabulary, C label channels (`rows.py`). A per-token
-tensor without a suffix has the shape [B, A].
+Dimension key: B = 1 micro-batch, A answer tokens, V vocabulary, C label channels
+(`micro_batch.py`). A per-token tensor without a suffix has the shape [B, A].
 
 A job uses `decoupled` by default, and so clips against the trainer's own log-probs. Against a
 bfloat16 engine's log-probs, rounding alone clipped 77 % of the tokens of a GSPO job. The trust
@@ -32,10 +32,7 @@ import torch
 
 from torchtitan_rl_ft.task.plugins.algorithm import TokenInputs
 from torchtitan_rl_ft.trainer.losses.entropy import logprobs_and_entropy
-from torchtitan_rl_ft.trainer.losses.objectives import OBJECTIVES
-from torchtitan_rl_ft.trainer.losses.own_loss import load_loss
-from torchtitan_rl_ft.trainer.losses.recorder import Recorder, RecordingLoss, tempered
-from torchtitan_rl_ft.trainer.losses.rows import (
+from torchtitan_rl_ft.trainer.losses.micro_batch import (
     ADVANTAGE,
     INFERENCE_LOGPROB,
     OLD_LOGPROB,
@@ -44,6 +41,9 @@ from torchtitan_rl_ft.trainer.losses.rows import (
     TARGET,
     WEIGHT,
 )
+from torchtitan_rl_ft.trainer.losses.objectives import OBJECTIVES
+from torchtitan_rl_ft.trainer.losses.own_loss import load_loss
+from torchtitan_rl_ft.trainer.losses.recorder import Recorder, RecordingLoss, tempered
 from torchtitan_rl_ft.trainer.titan import BaseLoss, CompileConfig, compute_logprobs
 
 # Log-ratios are clamped to this before `exp`. exp(20) is far outside every clip range, so the clamp

@@ -9,7 +9,7 @@ from typing import Any, override
 
 import torch
 
-from torchtitan_rl_ft.trainer.losses.rows import TARGET, WEIGHT
+from torchtitan_rl_ft.trainer.losses.micro_batch import TARGET, WEIGHT
 from torchtitan_rl_ft.trainer.titan import BaseLoss, CompileConfig, compute_logprobs
 
 

@@ -15,9 +15,9 @@ from torchtitan_rl_ft.models.platform import torchtitan_cpu
 from torchtitan_rl_ft.models.wrapper import adapter_for
 from torchtitan_rl_ft.trainer.checkpoint.storage import LoadPlanner
 from torchtitan_rl_ft.trainer.lora import Adapter, without_adapter
-from torchtitan_rl_ft.trainer.losses.logprobs import row_logprobs
+from torchtitan_rl_ft.trainer.losses.logprobs import packed_logprobs
+from torchtitan_rl_ft.trainer.losses.micro_batch import REFERENCE_LOGPROB, MicroBatch
 from torchtitan_rl_ft.trainer.losses.recorder import Recorder
-from torchtitan_rl_ft.trainer.losses.rows import REFERENCE_LOGPROB, MicroBatch
 from torchtitan_rl_ft.trainer.replica.shards import share_tied_shards
 from torchtitan_rl_ft.trainer.titan import (
     TORCH_DTYPE_MAP,
@@ -114,8 +114,8 @@ class ReferencePolicy:
         return self._lora.replaced_by(self.initial)
 
     @torch.no_grad()
-    def fill(self, row: MicroBatch, labels_BAC: torch.Tensor) -> None:
-        """Set the reference channel of the row's labels, which are on the device that computes."""
+    def fill(self, micro_batch: MicroBatch, labels_BAC: torch.Tensor) -> None:
+        """Set the reference channel of the labels, which are on the device that computes."""
         with self._context(), self._without_training():
-            logprobs_A = row_logprobs(self.model, row, labels_BAC, self._recorder)
+            logprobs_A = packed_logprobs(self.model, micro_batch, labels_BAC, self._recorder)
         labels_BAC[0, :, REFERENCE_LOGPROB] = logprobs_A

@@ -8,30 +8,30 @@ import numpy as np
 import torch
 
 from torchtitan_rl_ft.trainer.losses.batching import MicroBatcher
-from torchtitan_rl_ft.trainer.losses.rows import CHANNELS, MicroBatch
+from torchtitan_rl_ft.trainer.losses.micro_batch import CHANNELS, MicroBatch
 
 
 def tuning_length(batcher: MicroBatcher) -> int:
-    """The length of row for which a GPU's compiled layers and loss are tuned.
+    """The length of micro-batch for which a GPU's compiled layers and loss are tuned.
 
-    For short rows Inductor splits reductions, such as the softmax, which slows down long ones. A
-    quarter of a micro-batch avoids that, and fits wherever the job has a chance to.
+    For short micro-batches Inductor splits reductions, such as the softmax, which slows down long
+    ones. A quarter of a micro-batch avoids that, and fits wherever the job has a chance to.
     """
-    return max(batcher.seq_len, batcher.limited(batcher.rows * batcher.seq_len) // 4)
+    return max(batcher.seq_len, batcher.limited(batcher.full_samples * batcher.seq_len) // 4)
 
 
-def warm_up_rows(batcher: MicroBatcher, longest: int | None) -> Iterator[MicroBatch]:
-    """A row of about `longest` tokens unless that is None, and then the shortest row.
+def warm_up_micro_batches(batcher: MicroBatcher, longest: int | None) -> Iterator[MicroBatch]:
+    """A micro-batch of about `longest` tokens unless that is None, and then the shortest one.
 
     Kernels are tuned for the first length. The second compiles whatever does not hold for both.
     """
-    shortest = batcher.row_length(0)
+    shortest = batcher.padded_length(0)
     if longest is not None and not batcher.fixed:
-        yield _dummy_row(batcher.row_length(max(longest, shortest + 1)))
-    yield _dummy_row(shortest)
+        yield _dummy(batcher.padded_length(max(longest, shortest + 1)))
+    yield _dummy(shortest)
 
 
-def _dummy_row(length: int) -> MicroBatch:
+def _dummy(length: int) -> MicroBatch:
     """One sample of zeros, half of it an answer without weight."""
     answers = length // 2
     return MicroBatch(

@@ -30,7 +30,7 @@ MAX_RETURNS = 3
 """A shortage counts as lasting if it returns this often, each time while the last is `recent`."""
 
 SIMILAR = 1.25
-"""A row that is this much longer than the longest that has fitted counts as the same size."""
+"""A micro-batch this much longer than the longest that has fitted counts as the same size."""
 
 
 @dataclass(frozen=True)
@@ -70,7 +70,7 @@ class History(Savings):
 
     group: str = ""
     serial: int = 0  # the highest among the files of a group's ranks counts
-    fitted_tokens: int = 0  # the longest row of a committed step
+    fitted_tokens: int = 0  # the longest micro-batch of a committed step
     shortage: Shortage | None = None
     job: str = ""  # the one that wrote the record; a shortage ends with it
     returns: int = 0  # shortages in a row that came while the last was `recent`, without tries

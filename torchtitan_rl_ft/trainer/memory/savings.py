@@ -2,7 +2,7 @@
 
     a larger size was being tried   go back to the size before
     this size has fitted before     wait, and try it again: briefly, or for longer with one sample
-    the row had several samples     halve the micro-batch
+    the pass had several samples    halve the micro-batch
     it had one                      checkpoint every layer and take small chunks, in a new process
     that was on                     nothing is left, except that the next job may offload
 
@@ -44,7 +44,7 @@ from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.trainer.errors import PassTooLarge
 from torchtitan_rl_ft.trainer.group_link import GroupLink
 from torchtitan_rl_ft.trainer.losses.batching import MicroBatcher
-from torchtitan_rl_ft.trainer.losses.rows import MicroBatch
+from torchtitan_rl_ft.trainer.losses.micro_batch import MicroBatch
 from torchtitan_rl_ft.trainer.memory import advice, alarm
 from torchtitan_rl_ft.trainer.memory.history import (
     LONGEST_WAIT_S,
@@ -101,7 +101,8 @@ class MemorySaver:
         self.chunk_tokens: int = job.get(LOSS_CHUNK)
         self._checkpoints = False  # every layer is checkpointed, and the loss's chunks are small
         self._step = self._commits = 0
-        self._longest = self._fitted = 0  # of the rows that have passed; until the last commit
+        self._longest = 0  # of the micro-batches that have passed
+        self._fitted = 0  # the same, until the last commit
         self._committed_s = clock.now()
         self._passes_began_s: float | None = None  # since the last commit
         self.history = self._recall()
@@ -143,10 +144,10 @@ class MemorySaver:
                 _wait(link.broadcast(min(shortage.next_try_s - time.time(), LONGEST_WAIT_S)))
         self._committed_s, self._passes_began_s = clock.now(), None
 
-    def run(self, row: MicroBatch, batcher: MicroBatcher, compute: Callable[[], T]) -> T:
-        """Run a pass over `row`. Raises PassTooLarge, after dropping all gradients, and Preempted
-        during a wait."""
-        tokens = row.n_tokens or row.input_BS.shape[1]
+    def run(self, micro_batch: MicroBatch, batcher: MicroBatcher, compute: Callable[[], T]) -> T:
+        """Run a pass over `micro_batch`. Raises PassTooLarge, after dropping all gradients, and
+        Preempted during a wait."""
+        tokens = micro_batch.n_tokens or micro_batch.input_BS.shape[1]
         if self._passes_began_s is None:
             self._passes_began_s = clock.now()
         try:
@@ -162,7 +163,7 @@ class MemorySaver:
         # Outside the handler, whose traceback holds the activations.
         self._abandon_pass()
         gc.collect()
-        error = self._adapt(what, row, tokens, batcher)
+        error = self._adapt(what, micro_batch, tokens, batcher)
         batcher.limit = self.history.micro_batch_tokens
         if alarm.sound():
             advice.warn(self._job, str(error))
@@ -212,7 +213,7 @@ class MemorySaver:
                 history = history.committed(self._step, time.time(), passed_s, groups)
             if grows := bool(history.micro_batch_tokens and history.may_try and self._may_retry):
                 tokens = 2 * history.micro_batch_tokens
-                tokens *= tokens < batcher.rows * batcher.seq_len
+                tokens *= tokens < batcher.full_samples * batcher.seq_len
                 history = history.trying(Savings(tokens, history.full_checkpointing))
             if history != self.history:
                 history = self._store(history)
@@ -221,10 +222,10 @@ class MemorySaver:
         return history
 
     def _adapt(
-        self, what: str, row: MicroBatch, tokens: int, batcher: MicroBatcher
+        self, what: str, micro_batch: MicroBatch, tokens: int, batcher: MicroBatcher
     ) -> PassTooLarge:
-        earlier, alone, half = self.history, alarm.is_alone(), batcher.half_of(row)
-        what += f" with {len(row.samples)} samples" if half else " with one sample"
+        earlier, alone, half = self.history, alarm.is_alone(), batcher.half_of(micro_batch)
+        what += f" with {len(micro_batch.samples)} samples" if half else " with one sample"
         what += f" of {tokens} tokens" + " in all" * bool(half)
         history = self._failed(restarts=not alone)
         half = 0 if self._only_waits else half
@@ -257,7 +258,7 @@ class MemorySaver:
             if self._job.sections.rollout.is_resident and is_planned(self._job, OFFLOAD):
                 must_offload(self._job.run_folder).write(history.group, True)
                 remedy = f"run the job again, and it will set {OFFLOAD} = true"
-            remedy += "; or lower data.max_image_pixels in a new run" * bool(row.images)
+            remedy += "; or lower data.max_image_pixels in a new run" * bool(micro_batch.images)
             return PassTooLarge(f"{what} and full activation checkpointing: {remedy}")
         if rebuilds := history.full_checkpointing and not self._checkpoints:
             history = history.failed(self._step + 1, time.time(), 0.0, restarts=True)

@@ -39,8 +39,8 @@ from torchtitan_rl_ft.trainer.guards.fingerprints import (
 from torchtitan_rl_ft.trainer.guards.numeric import Comparison, NumericGuards
 from torchtitan_rl_ft.trainer.guards.state_check import StateCheck
 from torchtitan_rl_ft.trainer.losses.batching import MicroBatcher
+from torchtitan_rl_ft.trainer.losses.micro_batch import OLD_LOGPROB, WEIGHT, MicroBatch
 from torchtitan_rl_ft.trainer.losses.policy_loss import PolicyLoss
-from torchtitan_rl_ft.trainer.losses.rows import OLD_LOGPROB, WEIGHT, MicroBatch
 from torchtitan_rl_ft.trainer.losses.skipping import without_gradient
 from torchtitan_rl_ft.trainer.model import Model
 from torchtitan_rl_ft.trainer.process import preemption
@@ -83,12 +83,14 @@ class Update:
     list is fixed before the batch's first update, because old log-probs are computed only for these
     shares. If it is None, the guards choose the shares."""
 
-    def relabel(self, rows: MicroBatch) -> None:
+    def relabel(self, micro_batch: MicroBatch) -> None:
         """Adapt a micro-batch's labels to this update, in place: rescale the loss weights so that
         the loss is a mean over this update's samples, and add their old log-probs."""
-        rows.labels_BAC[..., WEIGHT] /= self.weight
+        micro_batch.labels_BAC[..., WEIGHT] /= self.weight
         if self.old_logprobs is not None:
-            rows.labels_BAC[0, :, OLD_LOGPROB] = torch.from_numpy(self.old_logprobs[rows.tokens_A])
+            micro_batch.labels_BAC[0, :, OLD_LOGPROB] = torch.from_numpy(
+                self.old_logprobs[micro_batch.tokens_A]
+            )
 
 
 WHOLE_BATCH = Update()
@@ -499,27 +501,27 @@ class Attempt:
         total = 0.0
         logprobs = np.zeros(batch.n_tokens) if self.loss.config.record else None
 
-        def train(row: MicroBatch) -> list[torch.Tensor]:
-            update.relabel(row)
+        def train(micro_batch: MicroBatch) -> list[torch.Tensor]:
+            update.relabel(micro_batch)
             if update.routes is not None:
-                row = update.routes.added_to(row)
+                micro_batch = update.routes.added_to(micro_batch)
             with self.loss.watching() as chunks:
-                loss = self.model.forward_backward(row)
+                loss = self.model.forward_backward(micro_batch)
             if logprobs is None:
                 return [loss, torch.cat(chunks)]
             return [loss, self.loss.take_logprobs()]
 
-        rows = self.batcher.split(batch, views, self.dp.rank)
-        for row, (loss, row_logprobs) in self.run_rows(rows, train, stop):
+        micro_batches = self.batcher.split(batch, views, self.dp.rank)
+        for micro_batch, (loss, own_logprobs) in self.run_micro_batches(micro_batches, train, stop):
             total += float(loss)
-            self.engine_gaps.record(row, row_logprobs)
+            self.engine_gaps.record(micro_batch, own_logprobs)
             if logprobs is not None:
-                row.scatter(batch, row_logprobs, logprobs)
+                micro_batch.scatter(batch, own_logprobs, logprobs)
         return total, logprobs
 
-    def run_rows(
+    def run_micro_batches(
         self,
-        rows: Iterator[MicroBatch],
+        micro_batches: Iterator[MicroBatch],
         compute: Callable[[MicroBatch], list[torch.Tensor]],
         stop: Callable[[], bool] = lambda: False,
     ) -> Iterator[tuple[MicroBatch, list[torch.Tensor]]]:
@@ -538,19 +540,19 @@ class Attempt:
             """Yield the results that have reached the host, and wait for more until at most `leave`
             micro-batches are queued."""
             while queued:
-                row, download = queued[0]
+                micro_batch, download = queued[0]
                 if len(queued) <= leave and not download.ready():
                     break
                 queued.popleft()
-                yield row, download.result()
+                yield micro_batch, download.result()
             # Entering the same phase again tells the hang detector of the progress.
             self.phases.enter("forward_backward")
 
-        for index, row in enumerate(rows):
+        for index, micro_batch in enumerate(micro_batches):
             if index > 0 and stop():
                 break
             preemption.check(self.link)
-            queued.append((row, Download(*compute(row))))
+            queued.append((micro_batch, Download(*compute(micro_batch))))
             yield from finish(leave=1)
         if queued:
             yield from finish(leave=0)

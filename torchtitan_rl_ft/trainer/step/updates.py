@@ -21,7 +21,7 @@ import torch
 from torchtitan_rl_ft.journal.records import SealedBatch
 from torchtitan_rl_ft.trainer.checkpoint.host_copy import Buffer, HostCopy
 from torchtitan_rl_ft.trainer.errors import until_it_fits
-from torchtitan_rl_ft.trainer.losses.rows import MicroBatch
+from torchtitan_rl_ft.trainer.losses.micro_batch import MicroBatch
 from torchtitan_rl_ft.trainer.routing_replay import Routes
 from torchtitan_rl_ft.trainer.step.attempt import Attempt, Result, Update, Work
 
@@ -67,22 +67,24 @@ class Updates:
         return _with_findings(_combined(parts, results), results)
 
     def _run_old_policy(self, part: Work) -> Work:
-        """`part` with its old log-probs and routes. Each rank runs the rows that it will train, so
-        nothing is exchanged."""
+        """`part` with its old log-probs and routes. Each rank runs the micro-batches that it will
+        train, so nothing is exchanged."""
         attempt, old, replay = self._attempt, part.update.old_logprobs, self._attempt.model.replay
         assert old is not None
         routes = None if replay is None else Routes(replay.positions)
         update = replace(part.update, routes=routes, reruns=attempt.reruns(part))
         part = replace(part, update=update)
 
-        def run(row: MicroBatch) -> list[torch.Tensor]:
-            logprobs = attempt.model.logprobs(row)
+        def run(micro_batch: MicroBatch) -> list[torch.Tensor]:
+            logprobs = attempt.model.logprobs(micro_batch)
             return [logprobs] if replay is None else [logprobs, replay.routers.take()]
 
-        for row, (logprobs, *chosen) in attempt.run_rows(attempt.micro_batches(part), run):
-            row.scatter(part.batch, logprobs, old)
+        for micro_batch, (logprobs, *chosen) in attempt.run_micro_batches(
+            attempt.micro_batches(part), run
+        ):
+            micro_batch.scatter(part.batch, logprobs, old)
             if routes is not None:
-                routes.record(row, *chosen)
+                routes.record(micro_batch, *chosen)
         return part
 
     def _apply_gradients(self) -> None:

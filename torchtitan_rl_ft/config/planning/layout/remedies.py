@@ -104,17 +104,17 @@ def _lora(job: Resolved) -> Iterator[Change]:
 
 
 def _shorter(job: Resolved) -> Iterator[Change]:
-    """Rows without padding, and then ever shorter responses."""
+    """Micro-batches without padding, and then ever shorter responses."""
     rollout = job.sections.rollout
     response = rollout.max_response_tokens
 
-    def row(response: int) -> int:
+    def seq_len(response: int) -> int:
         return -(-(rollout.max_prompt_tokens + response) // 128) * 128
 
-    if row(response) < job.get("training.seq_len"):
-        yield {"training.seq_len": row(response)}
+    if seq_len(response) < job.get("training.seq_len"):
+        yield {"training.seq_len": seq_len(response)}
     while (response := response // 2) >= SHORTEST_RESPONSE:
-        yield {"rollout.max_response_tokens": response, "training.seq_len": row(response)}
+        yield {"rollout.max_response_tokens": response, "training.seq_len": seq_len(response)}
 
 
 def _flags(job: Resolved, change: Change) -> str:

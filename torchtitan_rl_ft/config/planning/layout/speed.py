@@ -56,7 +56,8 @@ class Speed:
     def micro_batches(self, job: Resolved) -> Iterator[Resolved]:
         """`job`, and then the job with each larger micro-batch that has room and can be filled."""
         yield job
-        if job.get(CONTEXT_DEGREE) > 1:  # more rows would take the memory that it is meant to save
+        # A larger micro-batch would take the memory that context parallelism is meant to save.
+        if job.get(CONTEXT_DEGREE) > 1:
             return
         rl = job.sections.rl
         samples = rl.groups_per_step * rl.samples_per_prompt / rl.updates_per_batch
@@ -69,8 +70,8 @@ class Speed:
 
     def _filled(self, job: Resolved) -> Resolved:
         job = self._raised(job, SKIP_LAYERS, range(1, self.model.layers + 1))
-        row = job.get(MICRO_BATCH) * job.get("training.seq_len")
-        most = min(row // CHUNK_PARTS, MOST_LOGITS // self.model.vocab_size)
+        micro_batch = job.get(MICRO_BATCH) * job.get("training.seq_len")
+        most = min(micro_batch // CHUNK_PARTS, MOST_LOGITS // self.model.vocab_size)
         return self._raised(job, LOSS_CHUNK, [n for n in LOSS_CHUNKS if n <= most])
 
     def _raised(self, job: Resolved, key: str, values: Sequence[Any]) -> Resolved:

@@ -1,4 +1,7 @@
-"""The tokens of a row that one rank computes. Dimension key: S positions, A answer tokens."""
+"""The tokens of a micro-batch that one rank computes.
+
+Dimension key: S positions, A answer tokens.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +12,7 @@ import torch.distributed as dist
 
 
 @dataclass(frozen=True)
-class RowPart:
+class ContextPart:
     """Every `degree`-th token. With a contiguous piece each, one rank would get the prompt and
     another the answer, and so all the work of the output layer."""
 
@@ -26,13 +29,13 @@ class RowPart:
         return own, predictors_A[own] // self.degree
 
     def sum(self, *tensors: torch.Tensor) -> list[torch.Tensor]:
-        """The sums over all parts of the row, in one collective."""
+        """The sums over all parts of the micro-batch, in one collective."""
         flat = torch.cat([t.flatten().double() for t in tensors])
         dist.all_reduce(flat, group=self.group)
         sums = flat.split([t.numel() for t in tensors])
         return [total.view_as(t).to(t.dtype) for total, t in zip(sums, tensors, strict=True)]
 
 
-def part_of(model: object) -> RowPart:
-    """The whole row, unless the model is context-parallel (layout.py)."""
-    return getattr(model, "row_part", RowPart())
+def part_of(model: object) -> ContextPart:
+    """The whole micro-batch, unless the model is context-parallel (layout.py)."""
+    return getattr(model, "context_part", ContextPart())

@@ -1,6 +1,6 @@
-"""A micro-batch, which is one packed row (trainer/losses/packing.py), and its labels.
+"""A micro-batch of packed samples (trainer/losses/packing.py), and its labels.
 
-Dimension key: B = 1 row, S positions, A answer tokens, C label channels, D width.
+Dimension key: B = 1 micro-batch, S positions, A answer tokens, C label channels, D width.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ class MicroBatch:
     positions_BS: torch.Tensor
     ends_S: torch.Tensor
     predictors_A: torch.Tensor
-    """For each answer token, the index in the row of the hidden state that predicts it."""
+    """For each answer token, the index in the micro-batch of the hidden state that predicts it."""
 
     labels_BAC: torch.Tensor
     tokens_A: np.ndarray
@@ -45,7 +45,7 @@ class MicroBatch:
     """Positions that are not padding."""
 
     paths: Sequence[np.ndarray] = ()
-    """For each sample, the indices of its inputs in the row."""
+    """For each sample, the indices of its inputs in the micro-batch."""
 
     routes_TNK: torch.Tensor | None = None
     """The experts to use, with routing replay (trainer/routing_replay.py)."""
