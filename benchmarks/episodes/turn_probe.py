@@ -54,7 +54,7 @@ async def measure(folder: Path) -> dict[str, float]:
         raise SystemExit(f"{len(failed)} episodes have failed, such as {str(failed[0])[-500:]}")
     turns = sum(len(episode.state.turns) for episode in episodes)
     loop, rollout, workers = (1000 * (b - a) / turns for a, b in zip(before, after, strict=True))
-    rows = sum(len(episode.rows) for episode in episodes) / len(episodes)
+    rows = sum(len(episode.sequences) for episode in episodes) / len(episodes)
     return {"loop_ms": loop, "rollout_ms": rollout, "total_ms": rollout + workers, "rows": rows}
 
 

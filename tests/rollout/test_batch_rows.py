@@ -13,7 +13,7 @@ from torchtitan_rl_ft.journal.records import SealedBatch, digest
 from torchtitan_rl_ft.journal.samples import Sample
 from torchtitan_rl_ft.rollout import dumps
 from torchtitan_rl_ft.rollout.advantages import OwnAdvantages
-from torchtitan_rl_ft.rollout.episode import Episode, Row
+from torchtitan_rl_ft.rollout.episode import Episode, TokenSequence
 from torchtitan_rl_ft.rollout.sealing import AcceptedGroup, group_arrays, seal
 from torchtitan_rl_ft.rollout.subsampling import subsample
 from torchtitan_rl_ft.rollout.wrong_engines.origins import origin_of
@@ -28,18 +28,22 @@ REWARDS = [1.0, 0.0, math.nan, 0.25]
 def episode(group, index, split):
     """Turn t comes from engine t and version 1 + t // 2. A group's last episode is truncated."""
     end = "length" if index == 3 else "stop"
-    rows = [Row([1, 3 + group], Sample(finish_reason=end))]
+    rows = [TokenSequence([1, 3 + group], Sample(finish_reason=end))]
     for turn in range(TURNS[group][index]):
         prompt, sample = rows[-1]
         if turn and split:
-            rows.append(Row([*prompt, *sample.output_ids, 15], sample := Sample(finish_reason=end)))
+            rows.append(
+                TokenSequence(
+                    [*prompt, *sample.output_ids, 15], sample := Sample(finish_reason=end)
+                )
+            )
         elif turn:
             extend(sample, [15], 0.0, -1)
         start = len(sample.output_ids)
         extend(sample, [4 + turn] * (1 + (index + turn) % 3), -2.5 - turn / 8, 1 + turn // 2)
         sample.sources.append((start, len(sample.output_ids), f"engine-{turn}"))
     played = Episode(index, rows[0].prompt_ids, 32, None)
-    played.sample, played.later_rows, played.reward = rows[0].sample, rows[1:], REWARDS[index]
+    played.sample, played.later_sequences, played.reward = rows[0].sample, rows[1:], REWARDS[index]
     return played
 
 
@@ -52,7 +56,7 @@ def extend(sample, ids, logprob, version):
 def batch_of(split, **keys):
     groups = []
     for group in range(len(TURNS)):
-        rows = [(*row, i) for i in range(4) for row in episode(group, i, split).rows]
+        rows = [(*row, i) for i in range(4) for row in episode(group, i, split).sequences]
         prompts, samples, episodes = zip(*rows, strict=True)
         groups.append(AcceptedGroup(group, group_arrays(prompts, samples, REWARDS, episodes), 1, 2))
     keys = {"advantage_norm": "std", "loss_norm": "sample"} | keys

@@ -90,7 +90,7 @@ async def test_a_token_that_the_teacher_lacks_or_rules_out_gets_the_lowest_score
 
 
 async def test_rows_in_flight_are_limited(tmp_path, monkeypatch):
-    monkeypatch.setattr(teacher, "ROWS_PER_ENGINE", 2)
+    monkeypatch.setattr(teacher, "SEQUENCES_PER_ENGINE", 2)
     await scores(tmp_path, serving := Teaching(), [[1]] * 9, list(map(row, range(3, 12))), [0] * 9)
     assert len(serving.rows) == 9 and serving.most_open <= 2
 

@@ -26,7 +26,7 @@ from torchtitan_rl_ft.models.token_records.rows import Records
 BATCH_FORMAT = 1
 
 # dtype of each array of a sealed batch; N samples, T tokens over all samples. To the trainer,
-# each row of an episode is a sample, with the episode's reward and advantage.
+# each sequence of an episode is a sample, with the episode's reward and advantage.
 ARRAYS: dict[str, Any] = {
     "tokens": np.int32,  # [T] prompt then response of each sample
     "sample_offsets": np.int64,  # [N + 1] sample i is tokens[offsets[i]:offsets[i + 1]]
@@ -44,7 +44,7 @@ LOSS_DIVISOR = "loss_divisor"  # in `meta`, if each sample's loss is divided by 
 
 # A batch that needs none of these stores none, so they do not change its digest.
 OPTIONAL_ARRAYS: dict[str, Any] = {
-    "episode_of": np.int32,  # [N] ascending from 0; absent if each episode has one row
+    "episode_of": np.int32,  # [N] ascending from 0; absent if each episode has one sequence
     TEACHER_LOGPROBS: np.float32,  # [T] 0 where not sampled; absent without a teacher
     **dict.fromkeys(PLACE_ARRAYS, np.int64),  # [N] absent if the tokens have no records
 }
@@ -56,7 +56,7 @@ _DTYPES: dict[Any, str] = {np.int64: "I64", np.float32: "F32", np.int32: "I32", 
 
 
 def episode_of(arrays: Mapping[str, np.ndarray]) -> np.ndarray:
-    """The episode of each row of a batch or a prompt group."""
+    """The episode of each sequence of a batch or a prompt group."""
     return arrays.get("episode_of", np.arange(len(arrays["prompt_lens"]), dtype=np.int32))
 
 
@@ -90,10 +90,10 @@ class SealedBatch:
         return np.diff(self.arrays["sample_offsets"])
 
     def episodes_in(self, samples: np.ndarray | slice = slice(None)) -> float:
-        """The number of episodes among `samples`. Each of an episode's k rows counts as 1 / k."""
+        """The number of episodes among `samples`. Each of k sequences of one counts as 1 / k."""
         episodes = episode_of(self.arrays)
-        rows = np.bincount(episodes)
-        return float((np.bincount(episodes[samples], minlength=len(rows)) / rows).sum())
+        sequences = np.bincount(episodes)
+        return float((np.bincount(episodes[samples], minlength=len(sequences)) / sequences).sum())
 
     def share_of(self, samples: np.ndarray) -> float:
         """The part of the loss's divisor that is due to `samples`. Dividing their weights by it

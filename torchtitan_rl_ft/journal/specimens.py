@@ -31,7 +31,7 @@ class Span(Struct, frozen=True, array_like=True):
     """Consecutive tokens from one source. Positions count from the start of the prompt."""
 
     group_id: int
-    sample: int  # the index of its row in its group
+    sample: int  # the index of its sequence in its group
     start: int
     end: int
     source: str

@@ -32,9 +32,9 @@ def prefix_views(batch: SealedBatch, samples: np.ndarray, shards: int) -> list[n
     def new_tokens(view: np.ndarray) -> np.ndarray:
         """Return, for each sample of `view`, how many of its tokens follow the prefix that it
         shares with the sample before it."""
-        rows = [tokens[offsets[i] : offsets[i + 1]] for i in view.tolist()]
-        shared = [0] * len(rows)
-        shared[1:] = map(common_prefix, rows, rows[1:])
+        sequences = [tokens[offsets[i] : offsets[i + 1]] for i in view.tolist()]
+        shared = [0] * len(sequences)
+        shared[1:] = map(common_prefix, sequences, sequences[1:])
         return batch.lengths()[view] - shared
 
     def busiest(views: list[np.ndarray]) -> int:

@@ -1,7 +1,7 @@
 """Answers an agent's token counts and its requests for frozen groups, beside its episode's turns.
 
 A frozen group's reply is journaled before the agent gets it, so a replay gets the same one. It is
-in no row of tokens, and so is never trained on.
+in no sequence of tokens, and so is never trained on.
 """
 
 from __future__ import annotations

@@ -46,12 +46,12 @@ class BatchText:
         self._max_chars = max_chars
         self._offsets = arrays["sample_offsets"][:].tolist()
         self._prompt_lens = arrays["prompt_lens"][:].tolist()
-        # Find the first row (token sequence) of each episode. Without "episode_of", every row is an
+        # Find the first sequence of each episode. Without "episode_of", every sequence is an
         # episode.
         firsts = np.arange(len(self._prompt_lens))
         if "episode_of" in arrays:
             firsts = np.unique(arrays["episode_of"][:], return_index=True)[1]
-        self._rows = list(pairwise([*firsts.tolist(), len(self._prompt_lens)]))
+        self._sequences = list(pairwise([*firsts.tolist(), len(self._prompt_lens)]))
         # Convert each float32 by way of its text, so that 0.1 does not become 0.100000001.
         rewards = (float(str(r)) for r in arrays["rewards"][:][firsts])
         self._rewards = [r if math.isfinite(r) else None for r in rewards]
@@ -80,49 +80,58 @@ class BatchText:
         for i in dict.fromkeys(chain(extremes, others)):
             group = groups[i]
             sample = i - group.first
-            first_row, end_row = self._rows[i]
+            first_sequence, end_sequence = self._sequences[i]
             yield KeptResponse(
                 sample=sample,
                 reward=rewards[i],
                 rewards={name: scores[sample] for name, scores in group.scores.items()},
                 finish_reason=group.finish_reasons[sample] if group.finish_reasons else None,
                 batch_size=len(ids),
-                **(group.fields | self._texts(first_row, end_row, group.has_episodes) | fields),
+                **(
+                    group.fields
+                    | self._texts(first_sequence, end_sequence, group.has_episodes)
+                    | fields
+                ),
             )
 
     def whole_prompt(self, group_id: int) -> str:
         """Return the text of a group's prompt, without shortening it."""
         return self._groups[group_id].whole_prompt
 
-    def _texts(self, first_row: int, end_row: int, is_episode: bool) -> dict[str, Any]:
-        """Decode the rows (token sequences) of one response, and return the fields of
+    def _texts(self, first_sequence: int, end_sequence: int, is_episode: bool) -> dict[str, Any]:
+        """Decode the sequences of one response, and return the fields of
         `KeptResponse` that hold its text.
 
         `is_episode` says whether the response comes from an environment. It then also gets its own
-        prompt, the character ranges of the observations in its text, and where later rows begin.
+        prompt, the character ranges of the observations in its text, and where later sequences
+        begin.
         """
-        start = self._offsets[first_row]
-        end = self._offsets[end_row]
+        start = self._offsets[first_sequence]
+        end = self._offsets[end_sequence]
         tokens = self._arrays["tokens"][start:end]
-        prompt_len = self._prompt_lens[first_row]
+        prompt_len = self._prompt_lens[first_sequence]
         prompt = tokens[:prompt_len]
         tokens = tokens[prompt_len:]
         if not is_episode:
             return {"response": self._decode(tokens, self._max_chars), "tokens": len(tokens)}
         sampled = self._arrays["versions"][start + prompt_len : end] != NOT_SAMPLED
         # Split the tokens wherever they change between sampled and not sampled. The even parts are
-        # replies. The odd parts are observations, or the prompts of the episode's later rows.
-        rows = [offset - start - prompt_len for offset in self._offsets[first_row + 1 : end_row]]
+        # replies. The odd parts are observations, or the prompts of the episode's later sequences.
+        sequences = [
+            offset - start - prompt_len
+            for offset in self._offsets[first_sequence + 1 : end_sequence]
+        ]
         cuts = np.flatnonzero(np.diff(sampled, prepend=True)).tolist()
-        # If a row ends without a reply, an empty one separates it from the next row's prompt.
-        cuts = sorted([*cuts, *sorted(set(rows) - set(cuts)) * 2])
+        # If a sequence ends without a reply, an empty one separates it from the next sequence's
+        # prompt.
+        cuts = sorted([*cuts, *sorted(set(sequences) - set(cuts)) * 2])
         parts = np.split(tokens, cuts)
         fits = len(tokens) <= self._max_chars // 4
         limit = self._max_chars if fits else max(2, self._max_chars // len(parts))
         texts = [self._decode(part, limit) for part in parts]
         ends = np.cumsum(list(map(len, texts))).tolist()
         chars = dict(zip(cuts, ends, strict=False))
-        return ({"sequences": [chars[row] for row in rows]} if rows else {}) | {
+        return ({"sequences": [chars[sequence] for sequence in sequences]} if sequences else {}) | {
             "prompt": self._decode(prompt, self._max_chars),
             "response": "".join(texts),
             "observations": list(zip(ends[::2], ends[1::2], strict=False)),

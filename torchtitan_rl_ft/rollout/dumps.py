@@ -35,7 +35,7 @@ from torchtitan_rl_ft.journal.records import (
 from torchtitan_rl_ft.journal.samples import NOT_SAMPLED
 from torchtitan_rl_ft.models.images.marks import digest_of
 from torchtitan_rl_ft.models.served_model import vocabulary_size
-from torchtitan_rl_ft.rollout.serving_client import row_label, row_seed, sample_seed
+from torchtitan_rl_ft.rollout.serving_client import sample_seed, sequence_label, sequence_seed
 from torchtitan_rl_ft.task.chat.codec import Codec
 
 KIND = "rollout"
@@ -116,26 +116,26 @@ class RolloutDump:
         return self.origin.rollout_id
 
     def samples(self) -> Iterator[DumpedSample]:
-        """The samples in the order of the batch; `index` is the position in it. Each row of an
+        """The samples in the order of the batch; `index` is the position in it. Each sequence of an
         episode is a sample."""
         a, scores = self.batch.arrays, self.batch.arrays.get(TEACHER_LOGPROBS)
         first_episodes: dict[int, int] = {}
-        first_rows: dict[int, int] = {}
-        prompts: list[list[int]] = []  # of the episode's rows so far
+        first_sequences: dict[int, int] = {}
+        prompts: list[list[int]] = []  # of the episode's sequences so far
         for i, episode in enumerate(episode_of(a).tolist()):
             group_id = int(a["group_ids"][i])
             prompt = self.prompts[group_id]
             n = episode - first_episodes.setdefault(group_id, episode)
-            row = i - first_rows.setdefault(episode, i)
+            sequence = i - first_sequences.setdefault(episode, i)
             start, end = (int(x) for x in a["sample_offsets"][i : i + 2])
             answer = start + int(a["prompt_lens"][i])
-            prompts[row:] = [a["tokens"][start:answer].tolist()]
+            prompts[sequence:] = [a["tokens"][start:answer].tolist()]
             seed = sample_seed(self.origin.run_seed, prompt["epoch"], prompt["index"], n)
             yield DumpedSample(
                 index=i,
                 group_id=group_id,
                 prompt=prompt,
-                seed=row_seed(seed, row_label(prompts)),
+                seed=sequence_seed(seed, sequence_label(prompts)),
                 prompt_ids=list(prompts[-1]),
                 output_ids=a["tokens"][answer:end].tolist(),
                 logprobs=a["logprobs"][answer:end].tolist(),
@@ -145,7 +145,7 @@ class RolloutDump:
                 advantage=float(a["advantages"][i]),
                 response=self.responses[i],
                 episode=n,
-                row=row,
+                row=sequence,
                 teacher_logprobs=None if scores is None else scores[answer:end].tolist(),
             )
 

@@ -135,24 +135,26 @@ class EnvironmentEpisode(Episode):
         return self._goal is not None
 
     def input_ids(self) -> list[int]:
-        return self._state.row.ids.tolist()
+        return self._state.sequence.ids.tolist()
 
     def add_reply(self, reply: Sample) -> None:
         self._act(reply)
 
     def response(self) -> Response:
         """Return the finished episode as reward functions get it: the last reply's text, the tokens
-        of all rows, the messages, and the whole transcript as text."""
+        of all sequences, the messages, and the whole transcript as text."""
         state = self._state
         text = self._codec.response_text
-        row, *later = (each.sample for each in state.trained_rows())
-        transcript = "\n".join(text(each.output_ids) for each in (row, *later))
+        sequence, *later = (each.sample for each in state.trained_sequences())
+        transcript = "\n".join(text(each.output_ids) for each in (sequence, *later))
         for each in later:
-            row.output_ids += each.output_ids
+            sequence.output_ids += each.output_ids
         last = state.last_text(self._prompt.text)
         messages = state.messages(trailing=False)
-        reason = str(row.finish_reason)
-        return Response(last, row.output_ids, reason, messages, transcript, state.open_thought())
+        reason = str(sequence.finish_reason)
+        return Response(
+            last, sequence.output_ids, reason, messages, transcript, state.open_thought()
+        )
 
     def close(self) -> None:
         """Cancel the episode's background task, and release its instance when the task ends."""
@@ -498,7 +500,7 @@ class EnvironmentEpisode(Episode):
 
     async def _finish(self, instance: Instance, outcome: Outcome) -> None:
         """Get the episode's rewards from its instance, and journal the end of the episode."""
-        await fairness.turn(sum(len(row.ids) for row in self._state.rows))
+        await fairness.turn(sum(len(sequence.ids) for sequence in self._state.sequences))
         reward = await self._call(instance.get_reward())
         scores = dict.fromkeys(self._environment.hosted_rewards(self._prompt), Score())
         for spec in [] if instance.model_error else scores:
@@ -543,16 +545,16 @@ class EnvironmentEpisode(Episode):
         assert state.start is not None
         self.prompt_ids = state.start.prompt_ids
         self.replies = len(state.turns)
-        self.row_label = state.row.label
+        self.sequence_label = state.sequence.label
         self.stop = state.ask.stop
         self.request_suffix = f".{state.start.id}.{self.replies}"
         self.max_reply_tokens = state.room
 
     def _set_result(self, end: End) -> None:
-        """Set the attributes that describe a finished episode: its rows, transcript and rewards."""
+        """Set the sequences, the transcript and the rewards of a finished episode."""
         state = self._state
         section = self._config.environment
-        (prompt_ids, self.sample), *self.later_rows = state.trained_rows()
+        (prompt_ids, self.sample), *self.later_sequences = state.trained_sequences()
         self.prompt_ids = list(prompt_ids)
         self.transcript = state.transcript()
         self.collected = state.reward

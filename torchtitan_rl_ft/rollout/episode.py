@@ -22,7 +22,7 @@ class GroupDropped(Exception):
     """The group is not retried. The message is the reason that the journal stores."""
 
 
-class Row(NamedTuple):
+class TokenSequence(NamedTuple):
     """One sequence of tokens to train on."""
 
     prompt_ids: Sequence[int]
@@ -37,8 +37,8 @@ class Episode:
         self.index, self.prompt_ids, self._codec = index, prompt_ids, codec
         self.max_reply_tokens = max_tokens
         self.replies = 0
-        self.row_label = 0
-        """Tells the row of the next reply from the episode's others. 0 for the first row."""
+        self.sequence_label = 0
+        """Tells the sequence of the next reply from the episode's others. 0 for the first."""
         self.stop: list[str] = []
         """The stop strings of the next reply, besides rollout.stop."""
         self.request_suffix = ""
@@ -49,8 +49,8 @@ class Episode:
         self.over = False
         """The attributes below are valid once this is set."""
         self.sample = Sample()
-        """All tokens after the prompt, in the first row."""
-        self.later_rows: list[Row] = []
+        """All tokens after the prompt, in the first sequence."""
+        self.later_sequences: list[TokenSequence] = []
         self.transcript: Transcript | None = None
         self.scores: dict[str, Score] = {}
         """The rewards that the environment's worker computed, by spec."""
@@ -77,9 +77,9 @@ class Episode:
         return False
 
     @property
-    def rows(self) -> list[Row]:
-        """The rows of a finished episode. Each sampled token is in the sample of exactly one."""
-        return [Row(self.prompt_ids, self.sample), *self.later_rows]
+    def sequences(self) -> list[TokenSequence]:
+        """The sequences of a finished episode. Each sampled token is in exactly one."""
+        return [TokenSequence(self.prompt_ids, self.sample), *self.later_sequences]
 
     async def wants_reply(self) -> bool:
         """If the caller is cancelled, the environment goes on. Raises GroupDropped."""

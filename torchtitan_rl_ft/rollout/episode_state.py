@@ -6,8 +6,8 @@ A Recovery can stand anywhere in between, and a FrozenReply anywhere before the 
 begins the episode again.
 
 An agent's observation names the conversation that it and the next reply belong to, and can open a
-new one. A conversation has one row of tokens, and gets another whenever the context of a request
-does not begin with that row.
+new one. A conversation has one sequence of tokens, and gets another whenever the context of a
+request does not begin with that sequence.
 """
 
 from __future__ import annotations
@@ -21,10 +21,10 @@ from msgspec import Struct
 
 from torchtitan_rl_ft.config.sections import Sections
 from torchtitan_rl_ft.journal.samples import NOT_SAMPLED, Column, Ids, Sample
-from torchtitan_rl_ft.rollout.episode import Row
+from torchtitan_rl_ft.rollout.episode import TokenSequence
 from torchtitan_rl_ft.rollout.episode_end import End
 from torchtitan_rl_ft.rollout.frozen_chats import Completion
-from torchtitan_rl_ft.rollout.serving_client import row_label
+from torchtitan_rl_ft.rollout.serving_client import sequence_label
 from torchtitan_rl_ft.rollout.transcript import Outcome, Transcript
 from torchtitan_rl_ft.task.chat.contexts import Contexts
 from torchtitan_rl_ft.task.chat.dialogue import ChatFormat, Dialogue
@@ -59,8 +59,8 @@ class Reply(Struct, tag=True):
 class Observation(Struct, tag=True, omit_defaults=True):
     messages: list[Message]
     ids: Ids
-    """All tokens between the row's last reply and its next one, or the prompt of a new row without
-    the `shared` tokens."""
+    """All tokens between the sequence's last reply and its next one, or the prompt of a new
+    sequence without the `shared` tokens."""
 
     reward: float | None
     done: bool
@@ -75,7 +75,8 @@ class Observation(Struct, tag=True, omit_defaults=True):
     """The figures that came with `reward`."""
 
     shared: int | None = None
-    """If the conversation goes on in a new row: how many tokens of its last row begin that one."""
+    """If the conversation goes on in a new sequence: how many tokens of its last sequence begin
+    that one."""
 
     refused: list[str] = []
     """The keys of the requests that the agent sent since the reply, and that were too long."""
@@ -93,7 +94,7 @@ class Observation(Struct, tag=True, omit_defaults=True):
 
     @property
     def news(self) -> list[Message]:
-        """The messages, without the history that a new row's prompt repeats."""
+        """The messages, without the history that a new sequence's prompt repeats."""
         replies = [n for n, m in enumerate(self.messages, 1) if m["role"] == "assistant"]
         return self.messages[replies[-1] :] if self.opens and replies else self.messages
 
@@ -119,27 +120,27 @@ class Turn:
     ask: Ask
     """What the reply answers."""
 
-    row: int
-    """Its place in `EpisodeState.rows`."""
+    sequence: int
+    """Its place in `EpisodeState.sequences`."""
 
     request: list[Message]
     """The messages of its request, as the model saw them, if the chat template rendered those."""
 
     prompt_tokens: int
-    """The length of its row before the reply."""
+    """The length of its sequence before the reply."""
 
     after: Sequence[int] | None
-    """The tokens of the observation before the reply. None for the first reply of a row."""
+    """The tokens of the observation before the reply. None for the first reply of a sequence."""
 
     observation: Observation | None = None
-    """The result of the reply's step. It may belong to another row."""
+    """The result of the reply's step. It may belong to another sequence."""
 
     sent: Message | None = None
     """`message` as the environment gets it, once that was needed."""
 
     @property
     def total_tokens(self) -> int:
-        """The length of its row after the reply."""
+        """The length of its sequence after the reply."""
         return self.prompt_tokens + len(self.reply.output_ids)
 
     @property
@@ -157,25 +158,26 @@ class Conversation:
     limit: int
     """The most tokens in a context and its reply."""
 
-    row: int
-    """The place of its newest row in `EpisodeState.rows`."""
+    sequence: int
+    """The place of its newest sequence in `EpisodeState.sequences`."""
 
     request: list[Message]
     """See `Turn.request`."""
 
 
 @dataclass
-class RowState:
+class SequenceState:
     prompt: list[Message]
-    """If the row continues a conversation: from the first message that its request has changed."""
+    """If the sequence continues a conversation: from the first message that its request has
+    changed."""
 
     continues: int | None
-    """The place of the conversation's last row, if it had one."""
+    """The place of the conversation's last sequence, if it had one."""
 
     prompt_ids: Ids
     dialogue: Dialogue
     label: int
-    """See `row_label`."""
+    """See `sequence_label`."""
 
     ids: Ids
     """The tokens of the prompt and of `parts`."""
@@ -184,22 +186,22 @@ class RowState:
 
     def tokens(self) -> Sample:
         """All tokens after the prompt, up to the end of the last reply."""
-        row = Sample()
+        sequence = Sample()
         for part in self.parts:
             if isinstance(part, Turn):
-                at, reply = len(row.output_ids), part.reply
-                row.sources += [(at + start, at + end, by) for start, end, by in reply.sources]
-                row.output_ids += reply.output_ids
-                row.logprobs += reply.logprobs
-                row.versions += reply.versions
+                at, reply = len(sequence.output_ids), part.reply
+                sequence.sources += [(at + start, at + end, by) for start, end, by in reply.sources]
+                sequence.output_ids += reply.output_ids
+                sequence.logprobs += reply.logprobs
+                sequence.versions += reply.versions
             elif part is not self.parts[-1]:
-                row.output_ids += part.ids
-                row.logprobs += Column("f", [0.0]) * len(part.ids)
-                row.versions += Column("i", [NOT_SAMPLED]) * len(part.ids)
+                sequence.output_ids += part.ids
+                sequence.logprobs += Column("f", [0.0]) * len(part.ids)
+                sequence.versions += Column("i", [NOT_SAMPLED]) * len(part.ids)
         replies = [part.reply for part in self.parts if isinstance(part, Turn)]
-        row.min_version = min((reply.min_version for reply in replies), default=0)
-        row.max_version = max((reply.max_version for reply in replies), default=0)
-        return row
+        sequence.min_version = min((reply.min_version for reply in replies), default=0)
+        sequence.max_version = max((reply.max_version for reply in replies), default=0)
+        return sequence
 
     def transcript(self) -> dict[str, Any]:
         """See `Transcript.rows`."""
@@ -215,9 +217,9 @@ class EpisodeState:
         self.serves = config.environment.serves_requests
         self.max_turns = config.environment.max_turns
         self.max_tokens = config.rollout.response_limit(held_out)
-        self.max_row_tokens = config.rollout.max_prompt_tokens + self.max_tokens
+        self.max_sequence_tokens = config.rollout.max_prompt_tokens + self.max_tokens
         self.start: EpisodeStart | None = None
-        self.rows: list[RowState] = []
+        self.sequences: list[SequenceState] = []
         self.conversations: list[Conversation] = []
         self.ask = Ask()
         """What the next reply is for."""
@@ -232,7 +234,7 @@ class EpisodeState:
         match record:
             case EpisodeStart():
                 self.restarts += bool(self.turns)
-                self.start, self.rows, self.ask = record, [], record.ask or Ask()
+                self.start, self.sequences, self.ask = record, [], record.ask or Ask()
                 self.conversations, ids = [], Column("i", record.prompt_ids)
                 opening = replace(self.ask, tools=record.tools)
                 self._begin(opening, record.messages, ids, len(ids) + self.max_tokens)
@@ -240,9 +242,11 @@ class EpisodeState:
                 self._recovery_s += self._tool_s
                 self._tool_s = record.took_s
             case Reply(sample):
-                row, cut = self.row, sample.finish_reason == "length"
-                after = next((p.ids for p in row.parts[-1:] if isinstance(p, Observation)), None)
-                message = row.dialogue.parse(
+                sequence, cut = self.sequence, sample.finish_reason == "length"
+                after = next(
+                    (p.ids for p in sequence.parts[-1:] if isinstance(p, Observation)), None
+                )
+                message = sequence.dialogue.parse(
                     sample.output_ids,
                     truncated=cut,
                     after=after,
@@ -250,16 +254,16 @@ class EpisodeState:
                     tool_choice=self.ask.tool_choice,
                 )
                 conversation = self.conversations[self.ask.row]
-                place = conversation.row, conversation.request, len(row.ids)
+                place = conversation.sequence, conversation.request, len(sequence.ids)
                 self.turns.append(Turn(sample, message, self.ask, *place, after))
-                row.parts.append(self.turns[-1])
-                row.ids += sample.output_ids
+                sequence.parts.append(self.turns[-1])
+                sequence.ids += sample.output_ids
             case Observation():
                 self.ask = record.ask or Ask(self.ask.row)
                 if record.opens:
                     # A later prompt holds history, so it may exceed rollout.max_prompt_tokens, at
                     # the cost of the response.
-                    limit = min(len(record.ids) + self.max_tokens, self.max_row_tokens)
+                    limit = min(len(record.ids) + self.max_tokens, self.max_sequence_tokens)
                     self._begin(self.ask, record.messages, record.ids, limit)
                 else:
                     self._continue(self.conversations[self.ask.row], record)
@@ -278,28 +282,32 @@ class EpisodeState:
                 self._tool_s += record.took_s
 
     def _begin(self, opening: Ask, messages: list[Message], ids: Ids, limit: int) -> None:
-        self.conversations.append(Conversation(opening, limit, len(self.rows), messages))
-        self._open_row(self.conversations[-1], ids, messages, None)
+        self.conversations.append(Conversation(opening, limit, len(self.sequences), messages))
+        self._open_sequence(self.conversations[-1], ids, messages, None)
 
     def _continue(self, conversation: Conversation, record: Observation) -> None:
-        ask, row = self.ask, self.row
+        ask, sequence = self.ask, self.sequence
         if ask.echo:
             conversation.request = [*conversation.request[: ask.kept], *ask.echo, *record.messages]
         if record.shared is None:
-            row.parts.append(record)
-            row.ids += record.ids
+            sequence.parts.append(record)
+            sequence.ids += record.ids
         else:
-            ids = Column("i", row.ids[: record.shared] + record.ids)
-            self._open_row(conversation, ids, [*ask.echo, *record.messages], conversation.row)
+            ids = Column("i", sequence.ids[: record.shared] + record.ids)
+            self._open_sequence(
+                conversation, ids, [*ask.echo, *record.messages], conversation.sequence
+            )
 
-    def _open_row(
+    def _open_sequence(
         self, conversation: Conversation, ids: Ids, prompt: list[Message], continues: int | None
     ) -> None:
-        label = row_label([*(row.prompt_ids for row in self.rows), ids])
+        label = sequence_label([*(sequence.prompt_ids for sequence in self.sequences), ids])
         messages, opening = conversation.request, conversation.opening
         dialogue = self._chat.open(self._prompt, messages, opening.tools, opening.arguments, ids)
-        conversation.row = len(self.rows)
-        self.rows.append(RowState(prompt, continues, ids, dialogue, label, Column("i", ids)))
+        conversation.sequence = len(self.sequences)
+        self.sequences.append(
+            SequenceState(prompt, continues, ids, dialogue, label, Column("i", ids))
+        )
 
     @functools.cached_property
     def is_opaque(self) -> bool:
@@ -307,9 +315,9 @@ class EpisodeState:
         return self._chat.is_opaque(self._prompt)
 
     @property
-    def row(self) -> RowState:
-        """The row of the next reply."""
-        return self.rows[self.conversations[self.ask.row].row]
+    def sequence(self) -> SequenceState:
+        """The sequence of the next reply."""
+        return self.sequences[self.conversations[self.ask.row].sequence]
 
     @property
     def observations(self) -> list[Observation]:
@@ -319,7 +327,7 @@ class EpisodeState:
     def room(self) -> int:
         """How many tokens the next reply may have."""
         section = self._config.environment
-        limits = [self.max_tokens, self.conversations[self.ask.row].limit - len(self.row.ids)]
+        limits = [self.max_tokens, self.conversations[self.ask.row].limit - len(self.sequence.ids)]
         limits += filter(None, [section.max_reply_tokens, self.ask.max_tokens])
         if section.max_episode_tokens:
             sampled = sum(len(turn.reply.output_ids) for turn in self.turns)
@@ -357,13 +365,19 @@ class EpisodeState:
                 sums[name] = storable(sums.get(name, 0.0) + value)
         return sums
 
-    def trained_rows(self) -> list[Row]:
-        """The rows that have a reply, or else one without tokens after its prompt."""
-        rows = [Row(row.prompt_ids, row.tokens()) for row in self.rows if row.parts]
-        rows = rows or [Row(self.start.prompt_ids if self.start else [], Sample())]
-        for row in rows:
-            row.sample.finish_reason = "length" if self.outcome == "length" else "stop"
-        return rows
+    def trained_sequences(self) -> list[TokenSequence]:
+        """The sequences that have a reply, or else one without tokens after its prompt."""
+        sequences = [
+            TokenSequence(sequence.prompt_ids, sequence.tokens())
+            for sequence in self.sequences
+            if sequence.parts
+        ]
+        sequences = sequences or [
+            TokenSequence(self.start.prompt_ids if self.start else [], Sample())
+        ]
+        for sequence in sequences:
+            sequence.sample.finish_reason = "length" if self.outcome == "length" else "stop"
+        return sequences
 
     def sent(self, turn: Turn) -> Message:
         """A reply as the environment gets it."""
@@ -386,15 +400,15 @@ class EpisodeState:
     def cue(self, number: int, sample: int) -> Cue:
         """For the step after reply `number`. `sample` is the episode's number in its group."""
         turn, expected = self.turns[number - 1], next(iter(self.expected(number)), "")
-        place = f"{sample}.{self.rows[turn.row].label}.{turn.prompt_tokens}"
+        place = f"{sample}.{self.sequences[turn.sequence].label}.{turn.prompt_tokens}"
         tokens, reason = len(turn.reply.output_ids), str(turn.reply.finish_reason)
-        dialogue = self.rows[turn.row].dialogue
+        dialogue = self.sequences[turn.sequence].dialogue
         stop = dialogue.stop_string(turn.reply.output_ids, turn.after, turn.ask.stop)
         return Cue(turn.prompt_tokens, tokens, reason, expected, place, stop_string=stop)
 
     def text(self, turn: Turn, *, opening_tag: bool) -> str:
         """See `Dialogue.text`."""
-        dialogue, ids = self.rows[turn.row].dialogue, turn.reply.output_ids
+        dialogue, ids = self.sequences[turn.sequence].dialogue, turn.reply.output_ids
         return dialogue.text(ids, after=turn.after, stop=turn.ask.stop, opening_tag=opening_tag)
 
     def last_text(self, prompt: str) -> str:
@@ -403,18 +417,18 @@ class EpisodeState:
             return ""
         turn = self.turns[-1]
         text = self.text(turn, opening_tag=False)
-        return self.rows[turn.row].dialogue.tag_before(text, prompt, turn.after) + text
+        return self.sequences[turn.sequence].dialogue.tag_before(text, prompt, turn.after) + text
 
     def open_thought(self) -> str:
         """The start tag of the thought in which the last reply begins, if any."""
         if not self.turns:
             return ""
         turn = self.turns[-1]
-        return self.rows[turn.row].dialogue.thinking_at(turn.after).opened
+        return self.sequences[turn.sequence].dialogue.thinking_at(turn.after).opened
 
     def messages(self, *, trailing: bool) -> list[Message]:
-        """What followed the first prompt, in all rows, in the order of time. `trailing`: also an
-        observation after the last reply."""
+        """What followed the first prompt, in all sequences, in the order of time. `trailing`: also
+        an observation after the last reply."""
         messages = []
         for turn in self.turns:
             messages.append(turn.message)
@@ -424,7 +438,7 @@ class EpisodeState:
 
     def transcript(self) -> Transcript:
         assert self.end is not None
-        rows = self.rows if len(self.rows) > 1 else []
+        sequences = self.sequences if len(self.sequences) > 1 else []
         observations = self.observations
         errors = sum(bool(m.get("error")) for o in observations for m in o.news)
         return Transcript(
@@ -439,7 +453,7 @@ class EpisodeState:
             restarts=self.restarts,
             tool_s=self._tool_s,
             recovery_s=self._recovery_s,
-            rows=[row.transcript() for row in rows],
+            rows=[sequence.transcript() for sequence in sequences],
             cut_messages=sum(o.cut_messages for o in observations),
             refused_requests=sum(len(r.refused) for r in (self.start, *observations) if r),
         )

@@ -519,7 +519,7 @@ class GroupPool:
         if sum(array.nbytes for array in arrays.values()) > MAX_GROUP_BYTES:
             raise RolloutStalled(
                 f"prompt group {group_id} has {len(arrays['tokens'])} tokens in "
-                f"{len(scored.samples)} rows, and the journal holds at most 1 GB for a group: "
+                f"{len(scored.samples)} sequences, and the journal holds at most 1 GB for a group: "
                 "lower rl.samples_per_prompt or environment.max_turns"
             )
         return arrays

@@ -61,16 +61,17 @@ waiting for the environment worker that this episode holds."""
 class ScoredGroup:
     """The tokens and rewards of a finished prompt group.
 
-    A *row* is one sequence of tokens to train on. An episode usually has one row, but an agent's
+    A *sequence* is a run of tokens to train on. An episode usually has one, but an agent's
     episode can have several.
     """
 
     prompts: list[Sequence[int]]
-    """The prompt tokens of each row, in the order of `samples`. An episode's rows are adjacent."""
+    """The prompt tokens of each sequence, in the order of `samples`. An episode's sequences are
+    adjacent."""
 
     samples: list[Sample]
     episode_of: list[int]
-    """For each row, the index of its episode. The lists below have one entry per episode."""
+    """For each sequence, the index of its episode. The lists below have one entry per episode."""
 
     responses: list[Response]
     rewards: list[float]
@@ -265,7 +266,7 @@ class GroupRollout:
         # only then begin to be scored.
         async with self._decoding:
             for episode in episodes:
-                await turn(sum(len(row.sample.output_ids) for row in episode.rows))
+                await turn(sum(len(sequence.sample.output_ids) for sequence in episode.sequences))
                 responses.append(episode.response())
         scored = await self._scorer.score(
             prompt, episodes, responses, retries=retries, held_out=held_out
@@ -277,13 +278,14 @@ class GroupRollout:
             raise GroupDropped(f"{ENVIRONMENT} failed: {transcripts[0].error}")
         for episode, reward in zip(episodes, scored.rewards, strict=True):
             episode.reward = reward
-        # An episode whose reset has failed has no prompt tokens, so its row uses another episode's.
+        # An episode whose reset has failed has no prompt tokens, so its sequence uses another
+        # episode's.
         any_prompt = next((e.prompt_ids for e in episodes if e.prompt_ids), [])
-        rows = [row for e in episodes for row in e.rows]
+        sequences = [sequence for e in episodes for sequence in e.sequences]
         group = ScoredGroup(
-            prompts=[row.prompt_ids or any_prompt for row in rows],
-            samples=[row.sample for row in rows],
-            episode_of=[i for i, e in enumerate(episodes) for _ in e.rows],
+            prompts=[sequence.prompt_ids or any_prompt for sequence in sequences],
+            samples=[sequence.sample for sequence in sequences],
+            episode_of=[i for i, e in enumerate(episodes) for _ in e.sequences],
             responses=responses,
             rewards=scored.rewards,
             reward_log=reward_log(scored.scores),
@@ -360,12 +362,14 @@ class GroupRollout:
     ) -> None:
         """Add DAPO's overlong penalty to each episode's reward.
 
-        The length limit applies to each row of tokens separately, so the penalty of an episode with
-        several rows depends on its longest one.
+        The length limit applies to each sequence of tokens separately, so the penalty of an episode
+        with several sequences depends on its longest one.
         """
         rl = self._context.config.rl
         limit = self._context.config.of_set(prompt.data_set).rollout.max_response_tokens
-        lengths = [max(row.sample.sampled_tokens for row in e.rows) for e in episodes]
+        lengths = [
+            max(sequence.sample.sampled_tokens for sequence in e.sequences) for e in episodes
+        ]
         penalties = [
             rl.overlong_penalty * overlong_penalty(length, limit, rl.overlong_buffer_tokens)
             for length in lengths

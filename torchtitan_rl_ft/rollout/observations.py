@@ -21,8 +21,8 @@ from torchtitan_rl_ft.task.environments.pool import MAX_TOKEN_CHARS, Step
 from torchtitan_rl_ft.task.environments.protocol import Message
 
 MAX_FUTILE_REQUESTS = 32
-"""An agent is not shortening its history if this many of its requests in a row are too long, and
-none of them is the shortest so far."""
+"""An agent is not shortening its history if this many of its requests in a row are too long,
+and none of them is the shortest so far."""
 
 _REMEDY = ". If that text does not affect the task, match it in environment.replay_ignore"
 
@@ -92,7 +92,7 @@ def _observe(state: EpisodeState, number: int, step: Step) -> Observation:
     limit, before = state.conversations[ask.row].limit, turn.total_tokens
     if ask.echo and not state.is_opaque:
         return _continuation(state, found, step.messages, turn, refuses)
-    dialogue = state.rows[turn.row].dialogue
+    dialogue = state.sequences[turn.sequence].dialogue
     if refuses:
         _require_few_chars(sum(len(message["content"]) for message in step.messages), limit)
     found.messages, ids = dialogue.observe(turn.reply.output_ids, step.messages, turn.after)
@@ -106,7 +106,7 @@ def _opening(
     state: EpisodeState, found: Observation, sent: list[Message], refuses: bool
 ) -> Observation:
     """Fill in `found` for a request that begins a conversation."""
-    ask, limit = found.ask, state.max_row_tokens
+    ask, limit = found.ask, state.max_sequence_tokens
     assert ask is not None
     seen = _shortened(state, sent)
     if not state.serves:  # a message may hold the whole history, so it is cut far beyond the limit
@@ -118,16 +118,16 @@ def _opening(
 def _continuation(
     state: EpisodeState, found: Observation, sent: list[Message], turn: Turn, refuses: bool
 ) -> Observation:
-    """Fill in `found` for a request that follows `turn` in its conversation. It extends the row of
-    that turn only if its context begins with exactly the tokens of that row."""
+    """Fill in `found` for a request that follows `turn` in its conversation. It extends the
+    sequence of that turn only if its context begins with exactly the tokens of that sequence."""
     assert found.ask is not None
     ask = found.ask = replace(found.ask, echo=_shortened(state, found.ask.echo))
     conversation, seen = state.conversations[ask.row], _shortened(state, sent)
     messages = [*turn.request[: ask.kept], *ask.echo, *seen]
     ids = _context(state, messages, conversation.opening, conversation.limit, refuses)
-    row = state.rows[turn.row].ids[: turn.total_tokens]
-    shared = common_prefix(np.asarray(row), np.asarray(ids))
-    found.shared = None if shared == len(row) < len(ids) else shared
+    sequence = state.sequences[turn.sequence].ids[: turn.total_tokens]
+    shared = common_prefix(np.asarray(sequence), np.asarray(ids))
+    found.shared = None if shared == len(sequence) < len(ids) else shared
     found.messages, found.ids = seen, Column("i", ids[shared:])
     return found
 

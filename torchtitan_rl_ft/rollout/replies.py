@@ -26,8 +26,8 @@ from torchtitan_rl_ft.rollout.serving_client import (
     GenerationFailed,
     ServingUnavailable,
     pause,
-    row_seed,
     sample_seed,
+    sequence_seed,
 )
 from torchtitan_rl_ft.task.plugins.protocols import Prompt
 
@@ -194,7 +194,7 @@ class Replies:
             input_ids=first.input_ids(),
             n=len(episodes),
             sampling=sampling,
-            seeds=[row_seed(seed, first.row_label) for seed in seeds],
+            seeds=[sequence_seed(seed, first.sequence_label) for seed in seeds],
             timeout_s=config.rollout.request_timeout_s,
             partial_interval_tokens=0 if evaluated else config.recovery.partial_interval_tokens,
             trace=config.observability.trace_samples and not evaluated,

@@ -4,8 +4,8 @@
 advantages, the loss mask, loss weights and statistics. Nothing here has side effects;
 batch_builder.py stores the result.
 
-In shapes, S is the number of samples (episodes), R of rows, and T of tokens. A row is one sequence
-of tokens to train on. An episode has one row, except that an agent's can have several.
+In shapes, S is the number of samples (episodes), R of sequences, and T of tokens. An
+episode has one sequence, except that an agent's can have several.
 """
 
 from __future__ import annotations
@@ -45,16 +45,16 @@ LossNorm = Literal["token", "sample"] | int
 by the number to divide by."""
 
 # These are the arrays that the journal stores for an accepted group, with their types. In the
-# shapes, S counts samples (episodes), R their rows, and T the tokens of all rows.
+# shapes, S counts samples (episodes), R their sequences, and T the tokens of all sequences.
 GROUP_ARRAYS: dict[str, Any] = {
-    # [T] Each row has its prompt's tokens, followed by its response's.
+    # [T] Each sequence has its prompt's tokens, followed by its response's.
     "tokens": np.int32,
-    # [R + 1] Row i has the tokens from offset i up to offset i + 1.
+    # [R + 1] Sequence i has the tokens from offset i up to offset i + 1.
     "sample_offsets": np.int64,
-    # [R] This many tokens at the start of each row are its prompt.
+    # [R] This many tokens at the start of each sequence are its prompt.
     "prompt_lens": np.int32,
-    # [R] This numbers each row's episode, ascending from 0. It is absent if no episode has more
-    # than one row.
+    # [R] This numbers each sequence's episode, ascending from 0. It is absent if no episode has
+    # more than one sequence.
     "episode_of": np.int32,
     # [T] These are the engines' log-probs of the sampled tokens. Prompts and observations have 0.
     "logprobs": np.float32,
@@ -79,18 +79,19 @@ def group_arrays(
     """Pack one scored prompt group into the arrays that GROUP_ARRAYS describes.
 
     Args:
-        prompts: The prompt tokens of each row. Rows usually share one object, which is then
-            converted only once.
-        samples: The tokens that follow the prompt in each row.
+        prompts: The prompt tokens of each sequence. Sequences usually share one object, which is
+            then converted only once.
+        samples: The tokens that follow the prompt in each sequence.
         rewards: The reward of each episode.
-        episodes: The index of each row's episode. By default, each row is an episode of its own.
+        episodes: The index of each sequence's episode. By default, each sequence is an episode of
+            its own.
     """
     episodes = episodes or range(len(samples))
     distinct = {id(prompt): prompt for prompt in prompts}
-    rows = list(zip(prompts, samples, strict=True))
+    sequences = list(zip(prompts, samples, strict=True))
 
     def joined(column: str, dtype: Any, on_prompt: int | None = None) -> np.ndarray:
-        """Concatenate one per-token field over all rows.
+        """Concatenate one per-token field over all sequences.
 
         Prompt positions get the value `on_prompt`, or the prompt's own tokens if that is None.
         """
@@ -98,19 +99,19 @@ def group_arrays(
             key: np.asarray(p, dtype) if on_prompt is None else np.full(len(p), on_prompt, dtype)
             for key, p in distinct.items()
         }
-        parts = ((heads[id(p)], np.asarray(getattr(s, column), dtype)) for p, s in rows)
+        parts = ((heads[id(p)], np.asarray(getattr(s, column), dtype)) for p, s in sequences)
         return np.concatenate([part for pair in parts for part in pair])
 
     arrays = {
         "tokens": joined("output_ids", np.int32),
-        "sample_offsets": np.cumsum([0, *(len(p) + len(s.output_ids) for p, s in rows)]),
+        "sample_offsets": np.cumsum([0, *(len(p) + len(s.output_ids) for p, s in sequences)]),
         "prompt_lens": list(map(len, prompts)),
         "logprobs": joined("logprobs", np.float32, 0),
         "versions": joined("versions", np.int32, NOT_SAMPLED),
         "rewards": rewards,
         "truncated": np.bincount(episodes, [s.finish_reason == "length" for s in samples]) > 0,
     }
-    if len(rows) > len(rewards):
+    if len(sequences) > len(rewards):
         arrays["episode_of"] = episodes
     return {k: np.asarray(v, dtype=GROUP_ARRAYS[k]) for k, v in arrays.items()}
 
@@ -165,7 +166,7 @@ class _MaskedGroup:
     """One group with its loss mask, which says which tokens are trained on, and with token counts.
 
     Attributes:
-        rows: [S] The number of rows of each sample.
+        sequences: [S] The number of sequences of each sample.
         lengths: [S] The number of tokens of each sample, including prompts and observations.
         sampled: [S] The number of tokens of each sample that the model sampled.
         trained: [S] The number of tokens of each sample that are trained on.
@@ -181,10 +182,10 @@ class _MaskedGroup:
     ) -> None:
         self.arrays = arrays = group.arrays
         self._scores, self._log = group.meta.get("scores"), group.reward_log
-        self.rows = np.bincount(episode_of(arrays))
-        # An episode's rows are adjacent, so these offsets span whole episodes. The code below thus
-        # treats all rows of an episode as one sample.
-        offsets = arrays["sample_offsets"][np.cumsum([0, *self.rows])]
+        self.sequences = np.bincount(episode_of(arrays))
+        # An episode's sequences are adjacent, so these offsets span whole episodes. The code below
+        # thus treats all sequences of an episode as one sample.
+        offsets = arrays["sample_offsets"][np.cumsum([0, *self.sequences])]
         starts = offsets[:-1]
         self.lengths = np.diff(offsets)
         response = arrays["versions"] != NOT_SAMPLED
@@ -238,9 +239,9 @@ def seal(
 ) -> StreamedBatch:
     """Build a training batch from `groups`. The journal later assigns its id.
 
-    A sample is a whole episode, however many rows it has. Each row gets its episode's reward and
-    advantage. Unscored samples, and tokens without a finite log-prob, are left out of the loss and
-    of its denominator.
+    A sample is a whole episode, however many sequences it has. Each sequence gets its episode's
+    reward and advantage. Unscored samples, and tokens without a finite log-prob, are left out of
+    the loss and of its denominator.
 
     The batch's per-token arrays are produced group by group while it is written. Sealing therefore
     needs only one more byte per token than `groups` already take.
@@ -261,21 +262,23 @@ def seal(
     sample_weights = _sample_weights(np.concatenate([m.trained for m in masked]), loss_norm)
     group_ends = np.cumsum([len(m.lengths) for m in masked[:-1]], dtype=int)
     weights = np.split(sample_weights, group_ends)
-    rows = np.concatenate([m.rows for m in masked])
+    sequences = np.concatenate([m.sequences for m in masked])
     lengths = [np.diff(g.arrays["sample_offsets"]) for g in groups]
     arrays = {
         "sample_offsets": np.cumsum(np.concatenate([[0], *lengths])),
         "prompt_lens": np.concatenate([g.arrays["prompt_lens"] for g in groups]),
-        "rewards": np.concatenate([g.arrays["rewards"] for g in groups]).repeat(rows),
-        "advantages": np.concatenate([m.advantages(advantage_norm) for m in masked]).repeat(rows),
+        "rewards": np.concatenate([g.arrays["rewards"] for g in groups]).repeat(sequences),
+        "advantages": np.concatenate([m.advantages(advantage_norm) for m in masked]).repeat(
+            sequences
+        ),
         "group_ids": np.repeat([g.group_id for g in groups], list(map(len, lengths))),
     }
     meta = _meta(groups, masked, version)
     if isinstance(loss_norm, int):
         meta[LOSS_DIVISOR] = loss_norm
-    if rows.max() > 1:
-        arrays["episode_of"] = np.arange(len(rows)).repeat(rows)
-        meta["samples"] = len(rows)
+    if sequences.max() > 1:
+        arrays["episode_of"] = np.arange(len(sequences)).repeat(sequences)
+        meta["samples"] = len(sequences)
 
     def parts(name: str) -> Iterable[np.ndarray]:
         if name in arrays:

@@ -348,13 +348,14 @@ def sample_seed(run_seed: int, epoch: int, index: int, sample: int) -> int:
     return int.from_bytes(hashlib.sha256(text).digest()[:4], "big") >> (32 - SEED_BITS)
 
 
-def row_label(prompts: Sequence[Sequence[int]]) -> int:
-    """Return a number that tells an episode's newest row of tokens from its earlier rows, so that
-    `row_seed` can give each row its own seed.
+def sequence_label(prompts: Sequence[Sequence[int]]) -> int:
+    """Return a number that tells an episode's newest sequence of tokens from its earlier sequences,
+    so that `sequence_seed` can give each sequence its own seed.
 
-    `prompts` has the prompt of each row so far, with the newest last. The first row gets 0. A later
-    row's label depends on its prompt and on how often that prompt has occurred. It does not depend
-    on the row's position, because an agent's parallel requests can arrive in any order.
+    `prompts` has the prompt of each sequence so far, with the newest last. The first sequence gets
+    0. A later sequence's label depends on its prompt and on how often that prompt has occurred. It
+    does not depend on the sequence's position, because an agent's parallel requests can arrive in
+    any order.
     """
     *earlier, own = prompts
     if not earlier:
@@ -362,12 +363,12 @@ def row_label(prompts: Sequence[Sequence[int]]) -> int:
     return 1 + earlier.count(own) + zlib.crc32(array("i", own))
 
 
-def row_seed(seed: int, label: int) -> int:
-    """Return the seed for one row of an episode, given the episode's `seed` and the row's `label`.
+def sequence_seed(seed: int, label: int) -> int:
+    """Return the seed for the sequence with this `label` in the episode with this `seed`.
 
-    Each row needs its own seed, or an agent that asks the same question again would get the same
-    reply. The turns within a row can share a seed, because SGLang's random draws depend on both the
-    seed and the token's position.
+    Each sequence needs its own seed, or an agent that asks the same question again would get the
+    same reply. The turns within a sequence can share a seed, because SGLang's random draws depend
+    on both the seed and the token's position.
     """
     return sample_seed(seed, 0, 0, label) if label else seed
 

@@ -21,8 +21,8 @@ from torchtitan_rl_ft.rollout.context import RolloutContext
 from torchtitan_rl_ft.rollout.episode import GroupDropped
 from torchtitan_rl_ft.rollout.serving_client import GenerationFailed
 
-ROWS_PER_ENGINE = 32
-"""Rows in flight. They fill an engine's prefill batches, and bound the memory of the requests."""
+SEQUENCES_PER_ENGINE = 32
+"""Sequences in flight. They fill an engine's prefill batches, and bound the requests' memory."""
 
 LOWEST_LOGPROB = -50.0
 """Bounds the advantage of a token that the teacher rules out, or has no embedding for."""
@@ -35,48 +35,54 @@ class Teacher:
         """Raises ModelConfigError."""
         self._context, self._group = context, group.name
         self._vocabulary = vocabulary_size(frozen_folder(context.run, group))
-        self._room = asyncio.Semaphore(ROWS_PER_ENGINE * group.engines)
+        self._room = asyncio.Semaphore(SEQUENCES_PER_ENGINE * group.engines)
 
     async def logprobs(self, name: str, arrays: Mapping[str, np.ndarray]) -> np.ndarray:
         """One value for each token of a group's GROUP_ARRAYS; 0 if it was not sampled, or if its
         episode is unscored. Waits while the teacher is away. Raises GroupDropped."""
         tokens, offsets = arrays["tokens"], arrays["sample_offsets"]
         sampled = arrays["versions"] != NOT_SAMPLED
-        equal_rows: dict[tuple[int, int, bytes], list[int]] = defaultdict(list)
-        for row in np.flatnonzero(np.isfinite(arrays["rewards"])[episode_of(arrays)]):
-            start = offsets[row]
-            await turn(int(offsets[row + 1] - start))
-            if len(own := np.flatnonzero(sampled[start : offsets[row + 1]])):
+        equal_sequences: dict[tuple[int, int, bytes], list[int]] = defaultdict(list)
+        for sequence in np.flatnonzero(np.isfinite(arrays["rewards"])[episode_of(arrays)]):
+            start = offsets[sequence]
+            await turn(int(offsets[sequence + 1] - start))
+            if len(own := np.flatnonzero(sampled[start : offsets[sequence + 1]])):
                 first, end = int(own[0]), int(own[-1]) + 1
                 digest = xxhash.xxh3_128_digest(tokens[start : start + end].tobytes())
-                equal_rows[first, end, digest].append(start)
+                equal_sequences[first, end, digest].append(start)
         found = np.zeros(len(tokens), np.float32)
 
         async def fill(first: int, end: int, starts: list[int]) -> None:
             async with self._room:
-                row = tokens[starts[0] :][:end]
-                scores = await self._score(f"{name}.teacher.{starts[0]}", row, first)
+                sequence = tokens[starts[0] :][:end]
+                scores = await self._score(f"{name}.teacher.{starts[0]}", sequence, first)
             for start in starts:
                 span = slice(start + first, start + end)
                 found[span] = np.where(sampled[span], scores, 0)
 
-        tasks = [asyncio.create_task(fill(a, b, rows)) for (a, b, _), rows in equal_rows.items()]
+        tasks = [
+            asyncio.create_task(fill(a, b, sequences))
+            for (a, b, _), sequences in equal_sequences.items()
+        ]
         try:
             await asyncio.gather(*tasks)
         except GenerationFailed as e:
-            raise GroupDropped(f"{GENERATION} failed: the teacher cannot score a row: {e}") from e
+            raise GroupDropped(
+                f"{GENERATION} failed: the teacher cannot score a sequence: {e}"
+            ) from e
         finally:
             for task in tasks:
                 task.cancel()
         return found
 
-    async def _score(self, request_id: str, row: np.ndarray, first: int) -> np.ndarray:
-        """The log-probs of `row[first:]`. Raises GenerationFailed."""
-        await turn(len(row))
-        known = row < self._vocabulary  # the policy can sample the padding of a larger embedding
+    async def _score(self, request_id: str, sequence: np.ndarray, first: int) -> np.ndarray:
+        """The log-probs of `sequence[first:]`. Raises GenerationFailed."""
+        await turn(len(sequence))
+        # The policy can sample the padding of a larger embedding.
+        known = sequence < self._vocabulary
         request = GenerateRequest(
             request_id,
-            np.where(known, row, 0).tolist(),
+            np.where(known, sequence, 0).tolist(),
             n=1,
             sampling={"max_new_tokens": 1},
             timeout_s=self._context.config.rollout.request_timeout_s,
@@ -86,6 +92,6 @@ class Teacher:
         (sample,) = await self._context.frozen.generate(request)
         self._context.ledger.note_progress()
         scores = np.asarray(sample.input_logprobs or [], np.float32)
-        if len(scores) != len(row) - first or not np.isfinite(scores).all():
+        if len(scores) != len(sequence) - first or not np.isfinite(scores).all():
             raise GenerationFailed("serving did not return a finite log-prob for each token")
         return np.where(known[first:], scores.clip(min=LOWEST_LOGPROB), LOWEST_LOGPROB)

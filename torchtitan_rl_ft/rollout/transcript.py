@@ -20,8 +20,8 @@ LIMITS = ("max_turns", "length")
 class Transcript(Struct):
     prompt: list[Message]
     messages: list[Message]
-    """The replies, and the observations as the model saw them. Of a later row's prompt, this has
-    the messages after the last reply in it."""
+    """The replies, and the observations as the model saw them. Of a later sequence's prompt, this
+    has the messages after the last reply in it."""
 
     outcome: Outcome
     error: str
@@ -43,8 +43,9 @@ class Transcript(Struct):
     """Time in calls that a lost worker did not finish, and in replays."""
 
     rows: list[dict[str, Any]] = []
-    """The "prompt" and the "messages" of each row, if there are several. If a row "continues" the
-    conversation of another, its prompt leaves out the messages that have stayed the same."""
+    """The "prompt" and the "messages" of each sequence, if there are several. If a sequence
+    "continues" the conversation of another, its prompt leaves out the messages that have stayed the
+    same."""
 
     cut_messages: int = 0
     """The observations that lost their middle."""

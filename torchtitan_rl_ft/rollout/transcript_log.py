@@ -39,8 +39,10 @@ class TranscriptLog:
                 "sample": episode.index,
                 "origin": prompt.origin or f"number {prompt.index}",
                 "epoch": prompt.epoch,
-                "min_version": min(row.sample.min_version for row in episode.rows) or None,
-                "max_version": max(row.sample.max_version for row in episode.rows) or None,
+                "min_version": min(sequence.sample.min_version for sequence in episode.sequences)
+                or None,
+                "max_version": max(sequence.sample.max_version for sequence in episode.sequences)
+                or None,
                 "reward": episode.reward,
                 "dropped": dropped,
                 **asdict(episode.transcript),

@@ -15,7 +15,7 @@ from torchtitan_rl_ft.config.errors import ConfigError, listed
 from torchtitan_rl_ft.config.loading.command_line import Override
 from torchtitan_rl_ft.journal.samples import NOT_SAMPLED, Sample
 from torchtitan_rl_ft.rollout.environment_episode import EnvironmentEpisode
-from torchtitan_rl_ft.rollout.episode import GroupDropped, Row
+from torchtitan_rl_ft.rollout.episode import GroupDropped, TokenSequence
 from torchtitan_rl_ft.rollout.episode_state import Turn
 from torchtitan_rl_ft.rollout.input_checks import Inputs, Warn
 from torchtitan_rl_ft.rollout.job_environment import JobEnvironment
@@ -64,7 +64,7 @@ async def _play(
     limited = replace(environment, config=config)
     episode = EnvironmentEpisode(limited, prompt, PartialGroup(1))
     state = episode.state
-    state.max_row_tokens = resolved.sections.rollout.max_prompt_tokens + state.max_tokens
+    state.max_sequence_tokens = resolved.sections.rollout.max_prompt_tokens + state.max_tokens
     try:
         while await episode.wants_reply() and replies:
             text = replies[episode.replies]
@@ -97,7 +97,7 @@ def episode_facts(
 ) -> dict[str, Any]:
     """Return the turns, outcome and loss mask of a finished episode as JSON."""
     played, turns = episode.transcript, episode.state.turns
-    rows = [_row_facts(row) for row in episode.rows]
+    rows = [_sequence_facts(each) for each in episode.sequences]
     assert played is not None
     more_allowed = len(replies) < inputs.own.sections.environment.max_turns
     return {
@@ -112,11 +112,11 @@ def episode_facts(
     }
 
 
-def _row_facts(row: Row) -> dict[str, list[int]]:
+def _sequence_facts(sequence: TokenSequence) -> dict[str, list[int]]:
     return {
-        "prompt_ids": list(row.prompt_ids),
-        "response_ids": list(row.sample.output_ids),
-        "loss_mask": [int(version != NOT_SAMPLED) for version in row.sample.versions],
+        "prompt_ids": list(sequence.prompt_ids),
+        "response_ids": list(sequence.sample.output_ids),
+        "loss_mask": [int(version != NOT_SAMPLED) for version in sequence.sample.versions],
     }
 
 
@@ -133,7 +133,7 @@ def _turn_facts(turn: Turn, codec: Codec) -> dict[str, Any]:
     seen = turn.observation
     reply, observed = list(turn.reply.output_ids), list(seen.ids if seen else ())
     return {
-        "row": turn.row,
+        "row": turn.sequence,
         "opens_row": bool(seen and (seen.opens or seen.shared is not None)),
         "shared_tokens": (seen and seen.shared) or 0,
         "refused_requests": len(seen.refused) if seen else 0,

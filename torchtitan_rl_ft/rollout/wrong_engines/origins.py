@@ -15,7 +15,7 @@ from torchtitan_rl_ft.config.derived.windows import in_windows
 from torchtitan_rl_ft.config.sections import Sections
 from torchtitan_rl_ft.journal.samples import NOT_SAMPLED, Sample, logprob_temperature
 from torchtitan_rl_ft.journal.specimens import UNKNOWN, Span, Specimen
-from torchtitan_rl_ft.rollout.episode import Episode, Row
+from torchtitan_rl_ft.rollout.episode import Episode, TokenSequence
 
 
 class GroupOrigin(Struct):
@@ -36,8 +36,8 @@ def origin_of(
     group_id: int, episodes: Sequence[Episode], config: Sections, *, trained: bool
 ) -> GroupOrigin | None:
     """`trained` is False if the training pass must not be relied on to see the group."""
-    rows = [(e, row) for e in episodes for row in e.rows]
-    if not any(row.sample.sources for _, row in rows):
+    sequences = [(e, sequence) for e in episodes for sequence in e.sequences]
+    if not any(sequence.sample.sources for _, sequence in sequences):
         return None
     rl, rollout = config.rl, config.rollout
     judged = {
@@ -48,15 +48,17 @@ def origin_of(
     trained &= not (skips and len(set(rewards)) < 2) and not in_windows(config.fault_tolerance)
     temperature = logprob_temperature(rollout.temperature, rollout.top_k)
     spans, seen, specimens = [], set(), {}
-    for index in sorted(range(len(rows)), key=lambda i: -len(rows[i][1].sample.output_ids)):
-        e, row = rows[index]
+    for index in sorted(
+        range(len(sequences)), key=lambda i: -len(sequences[i][1].sample.output_ids)
+    ):
+        e, sequence = sequences[index]
         masked = e.index not in judged or (rl.mask_truncated and e.sample.finish_reason == "length")
-        for span in spans_of(row.sample, len(row.prompt_ids), group_id, index):
+        for span in spans_of(sequence.sample, len(sequence.prompt_ids), group_id, index):
             spans.append(span)
             if trained and not masked:
                 seen.add(span.source)
             elif span.source not in specimens:
-                specimens[span.source] = specimen_of(span, row, temperature)
+                specimens[span.source] = specimen_of(span, sequence, temperature)
     unseen = [specimen for source, specimen in specimens.items() if source not in seen]
     return GroupOrigin(spans, sorted(seen), unseen, rewards, time.time())
 
@@ -78,9 +80,9 @@ def spans_of(
             yield Span(group_id, index, prompt_length + start, prompt_length + end, source, oldest)
 
 
-def specimen_of(span: Span, row: Row, temperature: float) -> Specimen:
+def specimen_of(span: Span, sequence: TokenSequence, temperature: float) -> Specimen:
     """The first tokens of the span, with all that precedes them."""
-    prompt, sample = row.prompt_ids, row.sample
+    prompt, sample = sequence.prompt_ids, sequence.sample
     start = span.start - len(prompt)
     end = min(span.end - len(prompt), start + ENOUGH_TOKENS)
     tokens, logprobs = [*prompt, *sample.output_ids[:end]], list(sample.logprobs[start:end])

@@ -108,14 +108,14 @@ class EvaluationProbes:
         reward = episode.reward
         rank = -math.inf if reward is None or math.isnan(reward) else reward
         spans = [
-            (span, row)
-            for row in episode.rows
-            if row.sample.sources
-            for span in spans_of(row.sample, len(row.prompt_ids))
+            (span, sequence)
+            for sequence in episode.sequences
+            if sequence.sample.sources
+            for span in spans_of(sequence.sample, len(sequence.prompt_ids))
         ]
-        first_spans = {span.source: (span, row) for span, row in reversed(spans)}
-        for source, (span, row) in first_spans.items():
-            specimen = self._last[source] = specimen_of(span, row, temperature)
+        first_spans = {span.source: (span, sequence) for span, sequence in reversed(spans)}
+        for source, (span, sequence) in first_spans.items():
+            specimen = self._last[source] = specimen_of(span, sequence, temperature)
             ranked = sorted([*self._worst.get(source, ()), (rank, specimen)], key=lambda x: x[0])
             self._worst[source] = ranked[:WORST_ANSWERS]
 

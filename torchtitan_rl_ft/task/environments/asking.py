@@ -4,7 +4,7 @@
     rollout <-- messages and Ask -- reset, step
 
 The adapter sorts an agent's requests into conversations by their messages. The rollout role gives
-each conversation one row of tokens, and another whenever a request does not extend that row.
+each conversation one sequence of tokens, and another whenever a request does not extend it.
 """
 
 from __future__ import annotations
@@ -104,7 +104,7 @@ class Cue:
 
 
 class Asking:
-    """The base of an environment that chooses its rows."""
+    """The base of an environment that chooses its sequences."""
 
     ask = Ask()
     """The environment sets this before `reset` or `step` returns."""
