@@ -10,6 +10,7 @@ import sys
 from pathlib import Path
 from unittest.mock import patch
 
+import durations
 import hypothesis
 import pytest
 from machine_lock import MachineLock
@@ -59,9 +60,14 @@ def shard(text: str) -> tuple[int, int]:
 def pytest_addoption(parser) -> None:
     add = parser.addoption
     add("--shard", type=shard, metavar="I/N", help="run part I of N of the selected files")
+    add("--store-durations", action="store_true", help="update tests/durations.json")
 
 
 def pytest_configure(config) -> None:
+    if config.option.store_durations:
+        if any("::" in argument for argument in config.args):
+            raise pytest.UsageError("--store-durations measures whole files: name no single test")
+        config.pluginmanager.register(durations.Recorder())
     if hasattr(config, "workerinput"):
         config.pluginmanager.register(MachineLock(Path(config.option.basetemp).parent))
 
@@ -87,7 +93,7 @@ def pytest_collection():
 def pytest_collection_modifyitems(config, items) -> None:
     if config.option.shard:
         number, count = config.option.shard
-        files = set(sorted({item.path for item in items})[number - 1 :: count])
+        files = durations.shards(items, count)[number - 1]
         config.hook.pytest_deselected(items=[item for item in items if item.path not in files])
         items[:] = [item for item in items if item.path in files]
 

@@ -1,10 +1,10 @@
 """A pytest plug-in that keeps other pytest-xdist workers idle while a test needs the machine."""
 
 import enum
-from collections import defaultdict
 from fcntl import LOCK_EX, LOCK_SH, LOCK_UN, flock
 from pathlib import Path
 
+import durations
 import pytest
 
 
@@ -45,10 +45,8 @@ class MachineLock:
 
     @pytest.hookimpl(trylast=True)  # after `-m` and `-k`
     def pytest_collection_modifyitems(self, items) -> None:
-        files = defaultdict(list)
-        for item in items:
-            files[item.path].append(item)
-        items[:] = [item for file in sorted(files.values(), key=stage) for item in file]
+        """In each stage the longest file comes first, so that the workers end together."""
+        items[:] = [item for file in sorted(durations.by_file(items), key=stage) for item in file]
 
     @pytest.hookimpl(wrapper=True, tryfirst=True)  # before the test's timeout starts
     def pytest_runtest_protocol(self, item, nextitem):

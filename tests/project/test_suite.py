@@ -1,5 +1,6 @@
 """The shards of the suite, its parallel workers and its time limits."""
 
+import json
 import os
 import shutil
 import subprocess
@@ -75,7 +76,7 @@ def both_tests(names):
 
 @pytest.fixture
 def suite(tmp_path):
-    for name in ("conftest.py", "machine_lock.py"):
+    for name in ("conftest.py", "durations.py", "machine_lock.py"):
         shutil.copy(TESTS / name, tmp_path)
     (tmp_path / "pytest.ini").write_text("[pytest]\ntimeout = 60\n")
     return tmp_path
@@ -86,6 +87,28 @@ def test_shards_divide_the_selected_files(suite):
     assert passed_tests(suite, "-m", "not alone", "--shard=1/2") == both_tests("bd")
     assert passed_tests(suite, "-m", "not alone", "--shard=2/2") == both_tests("c")
     assert passed_tests(suite, "--shard=0/2", exit_code=pytest.ExitCode.USAGE_ERROR) == []
+
+
+def test_shards_and_workers_follow_the_stored_durations(suite):
+    write(suite, "abcd")
+    stored = {"test_a.py": {"core": 1, "extended": 99}, "test_b.py": {"core": 4}}
+    (suite / "durations.json").write_text(json.dumps(stored | {"test_d.py": {"core": 9}}))
+    assert passed_tests(suite, "--shard=1/2") == both_tests("d")
+    one_worker = [word.replace("-n2", "-n1") for word in PARALLEL]
+    assert passed_tests(suite, *one_worker, "--shard=2/2") == both_tests("bca")
+
+
+def test_durations_are_stored_for_whole_files_that_pass(suite):
+    write(suite, "abe", "import time" + EXAMPLE.replace("pass", "time.sleep(0.1)"))
+    write(suite, "c", EXAMPLE.replace("pass", "assert False"))
+    before = {f"test_{name}.py": {"core": 99, "extended": 7} for name in "abcd"}
+    (suite / "durations.json").write_text(json.dumps(before))
+    partly = "--deselect=test_b.py::test_1"
+    passed_tests(suite, *PARALLEL, "--store-durations", partly, exit_code=1)
+    after = json.loads((suite / "durations.json").read_text())
+    assert 0.2 <= after["test_a.py"].pop("core") < 99 and after.pop("test_e.py")["core"] >= 0.2
+    unchanged = {name: before[name] for name in ("test_b.py", "test_c.py")}
+    assert after == {"test_a.py": {"extended": 7}, **unchanged}
 
 
 def test_no_worker_runs_beside_a_file_that_needs_the_machine(suite):
