@@ -56,6 +56,9 @@ PREFILL_GRAPH_BYTES, RANK_BYTES = 400 * MIB, 128 * MIB
 LATENT_GRAPH_BYTES = 1536 * MIB
 """What it reserves for prefill graphs instead with latent attention."""
 
+USUAL_GRAPH_BYTES = 256 * MIB
+"""The room for graphs in a fraction that we choose. The graphs are then fitted to the fraction."""
+
 USUAL_WINDOW_RATIO = 0.8
 """The tokens in its cache for layers with a window, relative to those in the other cache."""
 
@@ -412,14 +415,16 @@ class EngineOptions:
         """The user's, or one that leaves about what SGLang reserves by itself. That has room for
         our graphs, which SGLang would take out of the cache."""
         chunk = 0 if self._group.role == "decode" else self.prefill_chunk(gpu_bytes)
-        reserve = (768 + 1.5 * max(chunk, 2048)) * MIB + RANK_BYTES * self.sharding.shards
-        if self._is_grouped:
+        reserve = (512 + 1.5 * max(chunk, 2048)) * MIB + RANK_BYTES * self.sharding.shards
+        if self._is_grouped:  # SGLang chooses, and counts each graph
             batch = self.graph_batch(gpu_bytes)
             each = self.sharding.attention_groups * GROUP_GRAPH_BYTES
             reserve += batch * (GRAPH_BYTES + each * (1.5 if batch > PADDED_BATCH else 1))
             reserve += self._prefill_graph_bytes
-        elif not self.releases_graphs:
-            reserve += self._prefill_graph_bytes - PREFILL_GRAPH_BYTES
+        else:
+            reserve += USUAL_GRAPH_BYTES
+            if not self.releases_graphs:
+                reserve += self._prefill_graph_bytes - PREFILL_GRAPH_BYTES
         if gpu_bytes >= LARGE_GPU:
             reserve = max(reserve, 10 * GIB)
         elif gpu_bytes < SMALL_GPU and self._takes_turns:  # larger reserves cover the idle trainer
