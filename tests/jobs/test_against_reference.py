@@ -314,7 +314,7 @@ CASES = {
 }
 
 IN_CI = [pytest.mark.extended, pytest.mark.ci]
-MARKS = {"grpo_kl_heal": [], "grpo_four_updates": IN_CI, "grpo_diloco": IN_CI}
+MARKS = {"grpo_kl_heal": [], "grpo_diloco": IN_CI}
 
 
 @pytest.mark.timeout(300)

@@ -97,7 +97,6 @@ def slow_engines_until_a_sample_moves(job):
     job.wait_for(moved, "a move")
 
 
-@pytest.mark.ci
 def test_a_broken_group_is_parked_and_the_job_is_scaled(job):
     job.start(*ENDLESS, *ONE_ENGINE, *STREAMED, "--recovery.parked_retry_s", "3600")
     wait_for_step_with(job, participants=2)

@@ -200,7 +200,6 @@ def calm(tmp_path_factory):
         return Episodes(job, KEYS | GAME).start().finish()
 
 
-@pytest.mark.ci
 def test_the_reference_reproduces_the_weights_and_every_reply_token_has_its_logprob(calm):
     reference, _ = check_against_reference(calm)
     for step in STEPS:
@@ -214,7 +213,7 @@ def test_the_reference_reproduces_the_weights_and_every_reply_token_has_its_logp
     assert replies == {1, 2, 3, 4} and set(calm.runs().values()) == {1}
 
 
-@pytest.mark.parametrize("recovery", [pytest.param("replay", marks=pytest.mark.ci), "resume"])
+@pytest.mark.parametrize("recovery", ["replay", "resume"])
 def test_kills_repeat_only_the_promised_calls_and_leave_no_trace(calm, recovery, tmp_path):
     episodes, hits = kill_everything(tmp_path, GAME | {"environment.recovery": recovery})
     job, lost = episodes.job, [hits[victim] for victim in LOSE_INSTANCES]

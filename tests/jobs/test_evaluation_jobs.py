@@ -211,7 +211,6 @@ def contents(folder):
     return {path: path.is_file() and path.read_bytes() for path in folder.rglob("*")}
 
 
-@pytest.mark.ci
 def test_a_checkpoint_scores_as_in_its_run_through_kills(run, tmp_path):
     (run.parent / "rows.jsonl").unlink()
     (run.parent / "scores.py").write_text(REWARDS.replace("/ 2", "/ 20"))

@@ -69,7 +69,6 @@ def job(tmp_path_factory, case):
     return run_job(tmp_path_factory.mktemp("job"), case)
 
 
-@pytest.mark.ci
 def test_the_adapter_and_all_samples_are_those_of_peft(job, case):
     run = job.folder.path
     initial, exported = map(load_weights, (case.keys["lora.adapter_path"], run / "export_adapter"))

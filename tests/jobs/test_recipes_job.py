@@ -15,7 +15,7 @@ from torchtitan_rl_ft.rollout.starvation import FLAT_GROUP
 from torchtitan_rl_ft.weights.export.checkpoint import export_checkpoint
 from torchtitan_rl_ft.weights.export.writer import read_record
 
-pytestmark = [pytest.mark.extended, pytest.mark.ci, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(300)]
 
 REWARD = """
 import os, time

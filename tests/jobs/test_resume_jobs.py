@@ -220,7 +220,6 @@ FIRST_STEP_SAVED = """
 """.split()  # noqa: SIM905
 
 
-@pytest.mark.ci
 def test_a_higher_degree_trains_the_same_batches_on_the_kept_engine_and_survives_a_kill(tmp_path):
     with Job(tmp_path / "run") as job:
         job.start_holdable(

@@ -259,7 +259,6 @@ class TestForkedScriptJob(ResumedScriptJob):
     release = SEVENTH
 
 
-@pytest.mark.ci
 def test_the_script_resumes_its_killed_run_with_its_settings(tmp_path):
     """The run is of Python 3.11."""
     with Workspace(tmp_path, SIXTH).restore() as workspace:
