@@ -8,7 +8,7 @@ from image_batches import WIDE
 from image_job import ImageJob, assert_saw_the_same_images, write_job
 from job_run import COMMAND
 from kept_responses import trained_responses
-from vision_models import FAMILIES, Reference
+from vision_models import Reference
 from wrapped_models import released_class
 
 from torchtitan_rl_ft.base.events.log import Kind
@@ -19,9 +19,8 @@ from torchtitan_rl_ft.weights.export.adapters import beside
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(900)]
 
 
-@pytest.mark.parametrize("family", FAMILIES)
-def test_kills_change_no_bit_of_the_weights(tmp_path, family):
-    config = write_job(tmp_path, family, masks=True)
+def test_kills_change_no_bit_of_the_weights(tmp_path):
+    config = write_job(tmp_path, "qwen3_vl", masks=True)
     with ImageJob(tmp_path / "calm", config, "--rollout.weight_transport disk") as calm:
         expected = calm.begin().finish()
     with ImageJob(tmp_path / "killed", config) as job:

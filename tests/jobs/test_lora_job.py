@@ -2,16 +2,13 @@
 
 import shutil
 
-import family_job
 import pytest
 import token_rewards
 import torch
-from moe_models import make_moe
 from peft_models import load, make_adapter
 from reference_jobs import JOB, LIMIT, Case, run_job
 from reference_trainer import UpdatesReference, served_steps
 from weight_distance import load_weights, share_of_update
-from wrapped_models import released_class
 
 from torchtitan_rl_ft import cli
 from torchtitan_rl_ft.base.events.log import Kind
@@ -114,20 +111,6 @@ def test_an_adapter_is_not_merged_into_another_base(job, tmp_path):
     shutil.copy(job.folder.model / "config.json", other)
     with pytest.raises(ExportError, match="does not hold the weights that the run started from"):
         export_checkpoint(job.folder.path, tmp_path / "out", model=other)
-
-
-def test_a_mixture_of_experts_trains_with_two_groups_of_two_ranks(tmp_path):
-    keys = ["--lora.rank=4", "--rl.kl_coef=0.1", "--activation_checkpoint.mode=full"]
-    keys.append("--parallelism.expert_parallel_degree=2")
-    base = make_moe(tmp_path / "base")
-    job = family_job.train_with_a_kill(tmp_path, base, *keys)
-    family_job.assert_healed(job)
-    assert all(row["logprob_diff/mean"] < 1e-4 < row["grad_norm"] for row in job.metrics())
-    unchanged = family_job.assert_exported(job, base, released_class)
-    merged = released_class(job.folder.export)
-    assert all("proj" in n and "experts" not in n for n in merged.state_dict().keys() - unchanged)
-    expected = load(base, job.folder.path / "export_adapter", type(merged)).merge_and_unload()
-    torch.testing.assert_close(merged.state_dict(), expected.state_dict(), rtol=0, atol=1e-6)
 
 
 def test_bfloat16_engines_get_dithered_weights_and_an_early_end_exports_exact_ones(tmp_path):

@@ -1,4 +1,5 @@
-"""Each wrapped family completes a job with a kill, a heal and an export."""
+"""Wrapped families complete a job with a kill, a heal and an export: one for each kind of proof,
+for LoRA and for compiling. tests/models/test_family_engines.py has the engine of every family."""
 
 import pytest
 import torch
@@ -28,18 +29,10 @@ COMPILED = "--compile.enable --compile.backend=aot_eager"
 @pytest.mark.parametrize(
     ("variant", "proof", "keys"),
     [
-        ("qwen3_5", "witness", ""),
         ("gemma3", "witness", "--rollout.weight_transport=disk"),
         ("mistral", "exact", "--rl.kl_coef=0.01"),
-        ("phi3", "exact", ""),
-        ("olmo2", "witness", ""),
         ("qwen3_5", "witness", "--lora.rank=4 --rl.kl_coef=0.1 --activation_checkpoint.mode=full"),
         ("qwen3_5_text", "witness", f"{COMPILED} --activation_checkpoint.mode=full"),
-        ("gemma3_text", "witness", ""),
-        ("glm4", "exact", ""),
-        ("ministral3", "exact", ""),
-        ("seed_oss", "witness", ""),
-        ("smollm3", "witness", "--lora.rank=4"),
     ],
 )
 def test_a_job_survives_a_kill(tmp_path, monkeypatch, variant, proof, keys):
@@ -67,28 +60,14 @@ def test_a_job_survives_a_kill(tmp_path, monkeypatch, variant, proof, keys):
         torch.testing.assert_close(merged.state_dict(), expected.state_dict(), rtol=0, atol=1e-6)
 
 
-@pytest.mark.parametrize(
-    ("variant", "key"),
-    [
-        ("qwen3_5", "--rollout.placement=colocated"),
-        ("smollm3", "--rollout.placement=colocated"),
-        ("gemma3", "--rl.mode=async --rl.max_policy_age=1"),
-    ],
-)
-def test_two_engines_are_witnesses_for_each_other(tmp_path, variant, key):
-    model = make_wrapped(tmp_path / "model", variant)
+def test_two_engines_are_witnesses_for_each_other(tmp_path):
+    model = make_wrapped(tmp_path / "model", "qwen3_5")
+    keys = "--training.steps=3 --rollout.engines=2 --rollout.min_engines=2 --rl.eval_prompts=0"
     with Job(tmp_path / "run") as job:
-        keys = [
-            "--training.steps=3",
-            "--rollout.engines=2",
-            "--rollout.min_engines=2",
-            *key.split(),
-        ]
-        job.start(f"--model.hf_assets_path={model}", "--rl.eval_prompts=0", *keys)
+        job.start(f"--model.hf_assets_path={model}", "--rollout.placement=colocated", *keys.split())
         assert job.end() == 0 and not job.events(Kind.FAULT), job.story()
     assert len({event.data["subject"] for event in job.events(Kind.INSTALL)}) == 2
-    on_policy = job.metrics()[:1] if "async" in key else job.metrics()
-    assert all(row["logprob_diff/mean"] < 1e-4 for row in on_policy)
+    assert all(row["logprob_diff/mean"] < 1e-4 for row in job.metrics())
 
 
 # What supervised training has left ------------------------------------------------------

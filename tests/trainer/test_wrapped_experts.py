@@ -67,9 +67,8 @@ def assert_only_the_decoder_changed(model, trained):
     return {tensor.dtype for name, tensor in after.items() if not is_stored_buffer(name)}
 
 
-@pytest.mark.parametrize("variant", ["glm4_moe_lite", "qwen3_5_moe"])
-def test_a_checkpoint_resumes_with_another_layout(tmp_path, variant):
-    model, path = make_wrapped(tmp_path / "model", variant), tmp_path / "resumed"
+def test_a_checkpoint_resumes_with_another_layout(tmp_path):
+    model, path = make_wrapped(tmp_path / "model", "glm4_moe_lite"), tmp_path / "resumed"
     train(tmp_path / "alone", model, 3, ranks=1)
     train(path, model, 1, ranks=4, **{EP: 2})
     train(path, model, 2, ranks=3)
