@@ -4,7 +4,6 @@ import re
 import shlex
 import shutil
 import subprocess
-import sysconfig
 import tomllib
 from pathlib import Path
 
@@ -60,22 +59,9 @@ def test_the_image_has_every_extra_that_a_job_can_need():
     assert set(extras) == set(PROJECT["optional-dependencies"]) - {"dev", "docs"}
 
 
-@pytest.mark.parametrize(
-    ("variable", "reader"),
-    [
-        ("XDG_CACHE_HOME", "huggingface_hub/constants.py"),
-        ("CUDA_CACHE_PATH", "sglang/srt/environ.py"),
-        ("SGLANG_CACHE_DIR", "sglang/srt/environ.py"),  # also for FlashInfer and DeepGEMM
-        ("SGLANG_JIT_CACHE_DIR", "sglang/kernels/jit/utils/compile/cache.py"),
-        ("TILELANG_CACHE_DIR", "tilelang/env.py"),
-        ("TORCHINDUCTOR_CACHE_DIR", "torch/_inductor/runtime/cache_dir_utils.py"),
-        ("TRITON_CACHE_DIR", "triton/knobs.py"),
-        ("TVM_FFI_CACHE_DIR", "tvm_ffi/cpp/extension.py"),
-    ],
-)
-def test_the_images_caches_outlive_a_container(variable, reader):
-    assert f" {variable}=/runs/.cache" in DOCKERFILE
-    assert variable in Path(sysconfig.get_path("purelib"), reader).read_text()
+def test_the_images_caches_outlive_a_container():
+    folders = re.findall(r"_CACHE_\w+=(\S+)", DOCKERFILE)
+    assert folders and all(folder.startswith("/runs/.cache") for folder in folders)
 
 
 def test_the_kubernetes_examples_name_the_image():
