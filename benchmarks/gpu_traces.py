@@ -5,7 +5,7 @@
 One rank of each job runs two steps at its real size on the null GPU (tests/support/null_gpu), whose
 kernels do nothing. Its samples have 90 to 100 % of the greatest length. The guide's job trains its
 whole batch, and the others two micro-batches for each update. The counts are of the second step,
-or with images of a third. tests/cuda/test_traced_recipes.py holds the stored ones.
+or with images of a third. tests/cuda/test_traced_recipes.py holds three stored peaks.
 
 Aims: `torchtitan check` estimates 0 to 10 % more than the traced peak, every job fits its GPU, and
 the guide's step has under 500 synchronizations.

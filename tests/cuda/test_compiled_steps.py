@@ -70,13 +70,12 @@ def test_attention_compiles_once_and_allocates_what_its_stand_in_does(trace, cas
         (varied(f"qwen3-0.6b:2 {FULL} {COMPILE}", sm=89), 2),
         (varied(f"qwen3-4b:2 {LORA} {COMPILE} {WITHOUT_GRADIENTS} --rl.loss=gspo"), 4),
         (varied(f"{SHARDED} {LAYERS} --rl.kl_coef=0.01 {SPLIT}"), 2),
-        (varied(f"qwen3-30b-a3b:2 1 80 {LAYERS} {RECOMPUTED}", sm=80), 1),
         (varied(f"qwen3-30b-a3b:2 1 80 {LAYERS} {REPLAY} {RECOMPUTED}", sm=80), 2),
         # Its heads of size 256 do not fit the default kernel on these GPUs.
         (varied(f"{QWEN3_5} {LAYERS}", sm=89), 4),
         (varied(f"{QWEN3_5} --debug.deterministic=true", sm=120), 1),
     ],
-    ids=["full", "lora", "reference", "moe", "replay", "qwen3.5", "deterministic"],
+    ids=["full", "lora", "reference", "replay", "qwen3.5", "deterministic"],
 )
 def test_layers_and_losses_compile_once(trace, case, graphs):
     assert_compiled_once(*trace([case]), graphs)

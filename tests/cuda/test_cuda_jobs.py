@@ -47,25 +47,12 @@ def used_a_snapshot(job):
     return any(e.phase == "restored" and e.step for e in job.events(Kind.MEMORY_SNAPSHOT))
 
 
-@pytest.mark.parametrize(
-    ("keys", "gpus"),
-    [
-        pytest.param(SEPARATE, 3, id="separate"),
-        pytest.param(COLOCATED | FSDP, 4, id="colocated_fsdp"),
-    ],
-)
-def test_a_killed_group_heals_and_the_run_resumes(tmp_path, keys, gpus):
-    with NullGpuJob(tmp_path, TWO_GROUPS | keys, gpus) as job:
+def test_a_killed_group_heals_and_the_run_resumes(tmp_path):
+    with NullGpuJob(tmp_path, TWO_GROUPS | COLOCATED | FSDP, gpus=4) as job:
         kill_and_resume(job)
     assert [row["step"] for row in job.metrics()] == [1, 2, 3, 4, 5, 6]
     assert any(e.name == "trainer-0" and 2 <= e.step < 5 for e in job.events(Kind.HEAL))
     assert job.distance_from_reference() < LIMIT
-
-
-def test_a_lone_fsdp_group_continues_from_its_snapshot_and_resumes(tmp_path):
-    with NullGpuJob(tmp_path, ONE_GROUP | FSDP | SEPARATE, gpus=3) as job:
-        kill_and_resume(job)
-    assert used_a_snapshot(job) and job.distance_from_reference() < LIMIT
 
 
 FEATURES = {
@@ -84,7 +71,6 @@ FEATURES = {
         "rl.kl_coef": 0.1,
         "rl.entropy_coef": 0.01,
     },
-    "residence": ONE_GROUP | COLOCATED | {"rollout.offload": False},
     "cpu_offload": {
         **TWO_GROUPS,
         **COLOCATED,

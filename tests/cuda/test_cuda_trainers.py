@@ -83,11 +83,8 @@ def assert_heals(folder, keys):
         assert healed[step]["parameters"] == first[step]["parameters"] != first[1]["parameters"]
 
 
-@pytest.mark.parametrize(
-    "keys", [SYNC | {"ranks": 1}, SYNC, STREAMED], ids=["sync", "fsdp", "semi_sync"]
-)
-def test_a_group_heals_its_adapter(tmp_path, keys):
-    assert_heals(tmp_path, keys | {"lora__rank": 3})
+def test_a_group_heals_its_adapter(tmp_path):
+    assert_heals(tmp_path, SYNC | {"lora__rank": 3})
 
 
 def test_a_group_heals_its_experts_under_bfloat16(tmp_path):

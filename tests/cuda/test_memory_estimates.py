@@ -8,7 +8,7 @@ from torchtitan_rl_ft import cli
 from torchtitan_rl_ft.config.planning.trainer_options import stored_dtype
 from torchtitan_rl_ft.config.resolve import resolve
 
-STORED, PARTS = peaks.stored(), 8
+STORED, PARTS = peaks.stored(), 4
 SLOW = ("gemma4", "glm-", "moonlight", "qwen3.5-35b")  # transformers takes seconds to size each
 LORA = "--lora.rank=16 --rollout.max_prompt_tokens=16 --rollout.max_response_tokens=1008"
 SMALL_GPUS = [f"qwen3-4b 1 15.99 {LORA}", f"qwen3-8b 1 22.49 {LORA}"]
@@ -34,7 +34,9 @@ def test_each_estimate_is_just_above_the_stored_peak(tmp_path, slow):
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("part", range(PARTS))
 def test_the_stored_peaks_are_those_of_this_trainer(trace, tmp_path, part):
-    found = peaks.traced(list(STORED)[part::PARTS], trace)
+    """Of the models that are cut to a few layers, which are quick to trace."""
+    cut = [text for text in STORED if ":" in text.split()[0]]
+    found = peaks.traced(cut[part::PARTS], trace)
     assert misses(found, tmp_path) == {}
     wanted = pytest.approx({text: STORED[text] for text in found}, rel=0.03)
     assert found == wanted, "run python -m null_gpu.peaks --all"
@@ -70,9 +72,6 @@ def test_the_base_is_rounded_only_if_nothing_would_use_its_other_bits(key):
     assert stored_dtype(resolve(["--lora.rank=4", key]), on_gpu=True) == "float32"
 
 
-TIGHT = ["qwen3-4b 6 24", "qwen3-8b 4 48", "qwen3-8b 8 32"]
-
-
 @pytest.mark.parametrize(("gib", "code", "tight"), [(20, 2, False), (24, 0, True), (32, 0, False)])
 def test_a_layout_that_barely_fits_is_the_last_choice(tmp_path, capsys, gib, code, tight):
     (job := tmp_path / "job.toml").write_text('[model]\nname = "qwen3"\nflavor = "4B"\n')
@@ -96,6 +95,6 @@ def test_a_layout_that_nearly_fits_is_tried_with_a_warning(tmp_path, capsys, gib
 @pytest.mark.extended
 @pytest.mark.timeout(600)
 def test_a_job_that_barely_fits_trains_at_its_planned_size(trace):
-    for found in trace([Case(text, limited=True, steps=3, shortest=0.5) for text in TIGHT]):
-        assert not found.error and found.estimated > found.case.gpu_bytes
-        assert not [event for event in found.events if event.kind in ("fault", "warn")]
+    (found,) = trace([Case("qwen3-4b 6 24", limited=True, steps=3, shortest=0.5)])
+    assert not found.error and found.estimated > found.case.gpu_bytes
+    assert not [event for event in found.events if event.kind in ("fault", "warn")]

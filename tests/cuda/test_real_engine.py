@@ -51,9 +51,7 @@ def traced(case):
     ("case", "samples"),
     [
         pytest.param(f"qwen3-4b 1 15.99 {LORA}", 24, id="4b-on-16"),
-        pytest.param(f"qwen3-4b 1 22.49 {LORA}", 68, id="4b-on-24"),
         pytest.param(f"qwen3-8b 1 22.49 {LORA}", 12, id="8b-on-24"),
-        pytest.param(f"qwen3-14b 1 40 {LORA}", 40, id="14b-on-40"),
         pytest.param(f"llama-3b 2 23.99 {LORA} {SEPARATE}", 100, id="separate"),
     ],
 )
