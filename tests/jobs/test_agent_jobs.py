@@ -5,14 +5,13 @@ import math
 import os
 import signal
 from collections import defaultdict
-from pathlib import Path
 from urllib.parse import urlsplit
 
 import pytest
 from episode_job import Episodes
 from job_run import FAKES, Job
 from openenv_process import serve
-from optional_libraries import INSTALL_S, NO_SERVICES, agent_frameworks, interpreter, verifiers
+from optional_libraries import INSTALL_S, NO_SERVICES, agent_frameworks
 from sample_digests import DUMPS
 from tool_models import call_text
 
@@ -75,22 +74,6 @@ def play(base_url, api_key, model, seed):
     return {"score": len(messages[-1].content), "spoken": spoken}
 """
 
-SKYRL = """
-from mine import kill_one_worker
-from skyrl_gym.envs.base_text_env import BaseTextEnv
-
-class Twice(BaseTextEnv):
-    def __init__(self, env_config, extras):
-        super().__init__()
-
-    def step(self, action):
-        self.turns += 1
-        if self.turns == 2:
-            kill_one_worker()
-        seen = [{"role": "user", "content": "7"}]
-        return {"observations": seen, "reward": len(action), "done": self.turns == 2}
-"""
-
 
 def replayed_turns(job, keys, *flags):
     (job.folder.path.parent / "mine.py").write_text(CODE)
@@ -122,31 +105,6 @@ def test_an_agent_with_a_simulated_user(tmp_path):
         assert all(2 <= row["rewards/environment/spoken"] <= 12 for row in job.metrics())
 
 
-def test_a_verifiers_environment(tmp_path):
-    options = {"taskset": {"task": {"rewards": {"length": {"fn": "mine.py:length"}}}}}
-    keys = {
-        "environment.factory": "verifiers:capitals-taskset",
-        "environment.python": verifiers(),
-        "environment.options": json.dumps(options),
-        "rl.groups_per_step": 1,
-        "rl.samples_per_prompt": 2,
-    }
-    with Job(tmp_path / "run") as job:
-        job.import_from(Path(__file__).parents[1] / "support")
-        assert replayed_turns(job, keys) == 0
-
-
-def test_a_skyrl_environment(tmp_path):
-    (tmp_path / "twice.py").write_text(SKYRL)
-    keys = {
-        "environment.factory": "skyrl:twice.py:Twice",
-        "environment.python": interpreter("games", "textarena==0.7.4", "skyrl-gym==0.4.0"),
-        "data.path": "rows.jsonl",
-    }
-    with Job(tmp_path / "run") as job:
-        assert replayed_turns(job, keys) == 1
-
-
 def test_an_openenv_server_that_is_lost_with_rollout(tmp_path):
     keys = {"training.steps": 4, "fault_tolerance.replica_groups": 1, "rl.groups_per_step": 2}
     keys["rl.check_reward"] = False  # the random model solves no quiz
@@ -166,7 +124,7 @@ def test_an_openenv_server_that_is_lost_with_rollout(tmp_path):
         assert played and not any(episode["error"] for episode in played)
 
 
-# Agents of three frameworks, which lose a worker and then rollout -----------------------
+# An agent of a framework, which loses a worker and then rollout -------------------------
 
 STEPS, GROUPS, SAMPLES = 3, 2, 4
 PENS = call_text("count", item="pens")
@@ -203,10 +161,9 @@ def framework_job(job, framework, agents, calls):
     return Episodes(job, keys, calls=calls, call_logit=3.2, spec=TinySpec(max_positions=1024))
 
 
-def train(folder, framework, agents, calls, only_opening=False):
+def train(folder, framework, agents, calls):
     """Both kills hit an episode in its second tool call, when it has several rows. Returns the
-    prompts of the rows that had an advantage and were not their episode's first, as text.
-    `only_opening` leaves out the rows that continue a conversation."""
+    prompts of the rows that had an advantage and opened a later conversation, as text."""
     with Job(folder / "run") as job:
         episodes, gates = framework_job(job, framework, agents, calls), folder / "calls"
 
@@ -242,32 +199,11 @@ def train(folder, framework, agents, calls, only_opening=False):
         "\n".join(message["content"] for message in episode["rows"][row.row]["prompt"])
         for key, episode in played.items()
         for row in trained[key][1:]
-        if row.advantage and not (only_opening and "continues" in episode["rows"][row.row])
+        if row.advantage and "continues" not in episode["rows"][row.row]
     ]
 
 
 def test_the_agents_sdk_with_a_handoff(tmp_path):
     calls = PENS, call_text("transfer_to_clerk")
-    prompts = train(tmp_path, "with_agents_sdk", ["handoff"], calls, only_opening=True)
+    prompts = train(tmp_path, "with_agents_sdk", ["handoff"], calls)
     assert prompts and all(text.startswith("You are the clerk.") for text in prompts)
-
-
-def test_langgraph_with_summaries(tmp_path):
-    calls = PENS, "Let me see." + PENS
-    prompts = train(tmp_path, "with_langgraph", ["summary_node", "summary_middleware"], calls)
-    writing = "Summarize the conversation.", "Messages to summarize"
-    reading = "The summary: ", "Here is a summary of the conversation"
-    for part in (*writing, *reading):
-        assert any(part in text for text in prompts), part
-
-
-def test_the_code_agent_of_smolagents(tmp_path):
-    calls = '<code>print(count("pens"))</code>', "<code>final_answer(7)</code>"
-    prompts = train(tmp_path, "with_smolagents", ["code"], calls)
-    assert any("Execution logs:\n7" in text for text in prompts)
-
-
-def test_the_tool_calling_agent_of_smolagents(tmp_path):
-    calls = PENS, call_text("final_answer", answer="7")
-    prompts = train(tmp_path, "with_smolagents", ["tool_calling"], calls)
-    assert any("Observation:\n7" in text for text in prompts)

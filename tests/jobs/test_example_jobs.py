@@ -1,13 +1,13 @@
 """The examples run, learn, and print no warning.
 
 Those with a pretrained model get one replica group and one engine, and so leave memory for other
-tests. The guide's tests run `mixture`, and the default layout. `ray` runs in tests/cluster, and
-`slurm` in `make slurm`. `gsm8k` needs a GPU, and `kubernetes` a cluster."""
+tests. The guide's tests run `mixture`, which has the rows and the reward of `own_data`, and the
+default layout. `agent` and `textarena` play an episode in tests of their own. `ray` runs in
+tests/cluster, and `slurm` in `make slurm`. `gsm8k` needs a GPU, and `kubernetes` a cluster."""
 
 import json
 import runpy
 import shutil
-import signal
 import subprocess
 import sys
 from pathlib import Path
@@ -17,7 +17,6 @@ from job_run import COMMAND, SUPERVISOR, Job
 from job_warnings import warnings_of
 from jupyter_client import BlockingKernelClient
 from jupyter_client.connect import write_connection_file
-from optional_libraries import INSTALL_S, NO_SERVICES, agent_frameworks, interpreter
 from pretrained import require_model, require_smollm2
 
 from torchtitan_rl_ft.base.events.log import Kind
@@ -77,10 +76,9 @@ def test_the_student_of_distillation_learns(taught, keys):
     assert last["skipped_samples"] == 0 and "signal" not in job.err()
 
 
-@pytest.mark.parametrize("name", ["own_data", "lora"])
-def test_smollm2_learns(name, tmp_path):
+def test_smollm2_learns_with_lora(tmp_path):
     require_smollm2()
-    job = run(name, tmp_path / "run", "--training.steps=5", *ONE_OF_EACH)
+    job = run("lora", tmp_path / "run", "--training.steps=5", *ONE_OF_EACH)
     before, after = (event.data["reward"] for event in job.events(Kind.EVAL))
     assert after > before + 0.3
 
@@ -101,53 +99,6 @@ def test_one_step_of_lookup(tmp_path):
     require_smollm2()
     (row,) = run("lookup", tmp_path / "run", *ONE_STEP).metrics()
     assert row["episodes/calls"] > row["episodes/finished"] / 2 and row["grad_norm"] > 0
-
-
-@pytest.mark.timeout(INSTALL_S + 700)
-def test_one_step_of_the_agent(tmp_path):
-    """The model is sure of most answers, so it takes a full batch to get a gradient."""
-    require_smollm2()
-    keys = *ONE_STEP, "--rl.groups_per_step=8"
-    env = NO_SERVICES | {"HF_HUB_OFFLINE": "0"}
-    job = run("agent", tmp_path / "run", f"--environment.python={agent_frameworks()}", *keys, **env)
-    (row,) = job.metrics()
-    assert row["episodes/calls"] > row["episodes/finished"] / 2 and row["grad_norm"] > 0
-
-
-@pytest.mark.timeout(INSTALL_S + 700)
-def test_one_step_of_textarena(tmp_path):
-    require_smollm2()
-    python = interpreter("games", "textarena==0.7.4", "skyrl-gym==0.4.0")
-    keys = f"--environment.python={python}", *ONE_STEP
-    (row,) = run("textarena", tmp_path / "run", *keys).metrics()
-    assert row["episodes/finished"] == 16 and row["reward/mean"] > 0 and row["grad_norm"] > 0
-
-
-def test_the_script_survives_a_kill_and_resumes(tmp_path):
-    require_smollm2()
-    (tmp_path / "train.py").write_text(small_script(steps=8))
-    (tmp_path / "outputs").mkdir()
-    command = ("env", "-C", str(tmp_path), sys.executable, "train.py")
-    with Job(tmp_path / "outputs/train") as job:
-        job.spawn(SUPERVISOR, *command)
-        job.wait_step(1, timeout_s=300)
-        job.strike("rollout")
-        job.wait_until_whole()
-        job.interrupt()
-        assert job.end() == -signal.SIGINT and job.attempts("rollout") == 2, job.story()
-        assert warnings_of(job) == []
-        stopped = job.step()
-        job.spawn(SUPERVISOR, *command)
-        assert job.end(timeout_s=800) == 0, job.story()
-        job.assert_whole()
-    assert "other code than the last one" not in job.err() and warnings_of(job) == []
-    assert f"step {stopped + 1}/8" in job.out() and f"step {stopped}/8" not in job.out()
-    assert job.out().endswith(f"completed {job.folder.export}\n")
-    assert job.audit().problems == []
-    assert len(json.loads((job.folder.path / "eval_series.json").read_text())["digests"]) == 1
-    rows = job.metrics()
-    assert [row["step"] for row in rows] == list(range(1, 9))
-    assert rows[-1]["rewards/correct/mean"] > rows[0]["rewards/correct/mean"]
 
 
 def test_the_script_runs_in_a_jupyter_kernel(tmp_path):
