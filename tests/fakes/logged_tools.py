@@ -120,11 +120,6 @@ class ThreeSeats(Game):
         os._exit(7)  # an exception would wait for the episodes that the test holds
 
 
-class BrokenReset(Game):
-    def reset(self, **row):
-        raise RuntimeError("the sandbox is down")
-
-
 class BrokenStep:
     def reset(self, row, seed):
         return [{"role": "user", "content": str(seed)}], []

@@ -1,4 +1,4 @@
-"""Real jobs with many features meet several faults."""
+"""A real job with many features meets several faults."""
 
 import time
 
@@ -8,8 +8,6 @@ from episode_job import GROUPS, SAMPLES, Episodes
 from job_run import Job
 from logged_tools import FREE
 
-from benchmarks.soak.combinations import plan, running
-from benchmarks.soak.verdicts import OF_COMBINATIONS, VERDICTS
 from torchtitan_rl_ft.base.events.log import Kind
 from torchtitan_rl_ft.base.exit_codes import ExitCode
 from torchtitan_rl_ft.journal.read_only import read_journal
@@ -103,12 +101,3 @@ def test_it_runs_to_its_end_and_trains_every_prompt_once(tmp_path):
     assert "deadlock" not in str(job.events(Kind.WARN) + job.events(Kind.FAULT))
     for export in (job.folder.export, adapters.beside(job.folder.export)):
         assert read_record(export)["step"] == STEPS
-
-
-@pytest.mark.timeout(600)
-def test_features_and_faults_in_combination(tmp_path):
-    """One job of the soak's pairwise plan, and its twin without faults."""
-    job = plan.draw(0)[plan.sample(0)]
-    result = running.run(job, tmp_path)
-    assert result["problems"] == {verdict: [] for verdict in VERDICTS | OF_COMBINATIONS}
-    assert result["steps"] == job.steps

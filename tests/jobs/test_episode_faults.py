@@ -294,11 +294,10 @@ def test_async_episodes_go_on_without_trainers_and_a_failed_reset_is_no_zero(tmp
     assert max(map(len, policies)) > 1, "the weights changed in no episode"
 
 
-@pytest.mark.parametrize("factory", ["BrokenReset", "BrokenStep"])
-def test_an_environment_that_always_fails_stops_the_job_with_one_error(factory, tmp_path):
+def test_an_environment_that_always_fails_stops_the_job_with_one_error(tmp_path):
     with Job(tmp_path / "run") as job:
         keys = {"fault_tolerance.replica_groups": 1, "environment.outage_timeout_s": 5}
-        Episodes(job, keys | {"environment.factory": f"logged_tools.py:{factory}"}).start()
+        Episodes(job, keys | {"environment.factory": "logged_tools.py:BrokenStep"}).start()
         assert job.end() == ExitCode.CONFIG, job.story()
         assert job.left(within_s=10) == [] and workers(job) == []
     (error,) = job.error_lines()

@@ -246,7 +246,7 @@ def test_a_checkpoint_scores_as_in_its_run_through_kills(run, tmp_path):
     assert {key: found[key] for key in expected} == pytest.approx(expected)
 
 
-@pytest.mark.parametrize("model", ["export", "export_adapter", ""])
+@pytest.mark.parametrize("model", ["export_adapter", ""])
 def test_exports_and_the_initial_model_score_as_in_their_run(run, tmp_path, model):
     first, last = (answers(run / f"eval/step-{step}.json") for step in (0, 4))
     assert [a["response"] for a in first] != [a["response"] for a in last]

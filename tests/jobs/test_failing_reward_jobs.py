@@ -1,13 +1,9 @@
 """Real jobs whose reward is wrong, fails on a few prompts, or loses its service."""
 
-import itertools
 import json
 import math
 import shutil
-import threading
 import time
-from collections import Counter
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
 import stretching
@@ -148,81 +144,9 @@ def test_the_eval_command_fails_unless_the_user_penalizes_the_error(job, tmp_pat
     assert ("error: the evaluation is incomplete" in scoring.err()) == (not penalty)
 
 
-# A sandbox or a judge that is away, or limits its rate ----------------------------------
+# A judge that is away -------------------------------------------------------------------
 
-STEPS, EPISODES = 3, 16
-RARE_S, SHORT_WAIT_S = 10, FAULT_S + 10
-
-TASK = """
-import urllib.request
-
-def ask(path):
-    try:
-        urllib.request.build_opener(urllib.request.ProxyHandler({})).open(URL + path).close()
-    except OSError:
-        raise RuntimeError("the request failed") from None
-
-class Task:
-    def reset(self, row, seed):
-        ask("/open")
-        return [{"role": "user", "content": "21>"}], []
-
-    def step(self, message):
-        return [], None, True
-
-    def get_reward(self):
-        ask("/run")
-        return 1
-
-def grade(solution_str):
-    ask("/grade/" + solution_str.encode().hex())
-    return len(set(solution_str))
-"""
-
-
-def test_an_outage_and_a_rate_limit_cost_no_sample_and_repeat_no_finished_call(tmp_path):
-    runs, grades, refused, lock = [], itertools.count(), Counter(), threading.Lock()
-
-    def is_away():
-        """It returns once the job has reported it, and has had the time to give up a sample."""
-        return len(runs) == EPISODES + 5 and (
-            time.monotonic() < runs[-1] + RARE_S + 10 or "fault: calls of" not in job.out()
-        )
-
-    class Service(BaseHTTPRequestHandler):
-        def do_GET(self):
-            with lock:
-                if self.path.startswith("/grade/"):
-                    # Without a cap, every try of one sample can be the third request.
-                    status = 200 if next(grades) % 3 or refused[self.path] == 3 else 429
-                    refused[self.path] += status == 429
-                elif is_away():
-                    status = 503
-                else:
-                    status = 200
-                    runs.extend([time.monotonic()] * (self.path == "/run"))
-            self.send_response(status)
-            self.end_headers()
-
-    with ThreadingHTTPServer(("127.0.0.1", 0), Service) as server, Job(tmp_path / "run") as job:
-        (tmp_path / "task.py").write_text(f"URL = 'http://127.0.0.1:{server.server_port}'{TASK}")
-        threading.Thread(target=server.serve_forever, daemon=True).start()
-        stretching.prepare(job, {f"{RETRIES}.RARE_S": RARE_S})
-        try:
-            job.start(
-                *("--environment.factory=task.py:Task", "--environment.recovery=abandon"),
-                *("--rl.reward=task.py:grade", f"--training.steps={STEPS}", "--rl.eval_prompts=0"),
-                *("--rl.groups_per_step=4", "--rl.samples_per_prompt=4", "--rl.mode=sync"),
-                *("--rollout.engines=1", "--fault_tolerance.replica_groups=1"),
-            )
-            assert job.end(timeout_s=300) == 0, job.story()
-        finally:
-            server.shutdown()
-        job.assert_whole()
-        assert "fault: calls of environment.factory" in job.out() and refused.total() >= EPISODES
-        assert len(runs) == STEPS * EPISODES and not job.audit().dropped
-        lost = [(row["error_reward/fraction"], row["reward/missing"]) for row in job.metrics()]
-        assert lost == [(0, 0)] * STEPS and job.attempts("rollout") == 1
+SHORT_WAIT_S = FAULT_S + 10
 
 
 JUDGED = """

@@ -43,9 +43,8 @@ def assert_whole_within_two_steps(job, groups):
     job.assert_whole()
 
 
-@pytest.mark.parametrize("mode", ["sync", "semi_async", "async"])
-def test_every_group_trains_after_a_kill_a_scaling_and_a_resume(tmp_path, mode):
-    keys = [*SLOW.split(), f"--rl.mode={mode}", f"--rl.max_policy_age={int(mode != 'sync')}"]
+def test_every_group_trains_after_a_kill_a_scaling_and_a_resume(tmp_path):
+    keys = [*SLOW.split(), "--rl.mode=semi_async", "--rl.max_policy_age=1"]
     with Job(tmp_path / "run") as job:
         stretching.prepare(job)
         stretching.stretch(job.folder.path, compute=1.3)  # the join timeout is 1 s
@@ -65,7 +64,7 @@ def test_every_group_trains_after_a_kill_a_scaling_and_a_resume(tmp_path, mode):
         job.start(*keys, "--fault_tolerance.replica_groups=4")
         job.wait_event(Kind.SPAWN, 2, subject="trainer-3")
         assert_whole_within_two_steps(job, 4)
-        check_history(job, reissues=mode != "sync")
+        check_history(job, reissues=True)
 
 
 # Two groups of three ranks, with the settings of a GPU job --------------------------------

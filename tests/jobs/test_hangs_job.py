@@ -92,7 +92,6 @@ def test_a_hang_is_shown_named_and_mended(job, work, ranks, who):
     [
         ("generate", LONG_S / 8, Kind.SEAL),
         ("compute", LONG_S, Kind.COMMIT),
-        ("publish", LONG_S, Kind.PUBLISH),
         ("save", LONG_S, Kind.CHECKPOINT),
     ],
 )

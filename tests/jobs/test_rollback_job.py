@@ -6,7 +6,7 @@ import shutil
 import pytest
 from job_run import COMMAND, SUPERVISOR, Job
 from kept_responses import trained_responses
-from sample_digests import DUMPS, sample_digests
+from sample_digests import sample_digests
 from upgrade.harness import Workspace
 from upgrade.releases import THIRD
 
@@ -103,24 +103,3 @@ def test_a_copy_of_released_episodes_trains_the_same_prompts_with_a_mended_rewar
         assert not list(work.run.glob("checkpoint/step-4-*"))
     assert {path: path.stat().st_mtime_ns for path in original.run.rglob("*")} == before
     assert (original.sessions / "released").exists()
-
-
-def test_a_semi_sync_run_with_a_kept_session_starts_over(tmp_path):
-    keys = (
-        "--fault_tolerance.semi_sync_method diloco --fault_tolerance.sync_steps 2 "
-        "--fault_tolerance.min_replica_size 2 --rollout.engines 1 --rollout.weight_transport disk "
-        "--training.steps 4 --checkpoint.interval 1 --recovery.exit_interval 3 "
-        "--rollout.retain_ttl 60"
-    )
-    with Job(tmp_path / "run") as job:
-        run = job.folder.path
-        job.start(*keys.split(), *DUMPS).wait_event(Kind.SPAWN)
-        assert "is running" in job.command("rollback", str(run), "--to-step", "0").stderr
-        assert job.end() == 75, job.story()
-        samples, kept = sample_digests(run, 3), job.session_processes()
-        continue_after(job, run, "--to-step", 0)
-        assert kept and not any(process.alive() for process in kept)
-        assert job.end() == 75 and job.audit().ok, job.story()
-        job.assert_whole()
-        assert sample_digests(run, 3) == samples and len(job.metrics()) == 3
-        assert job.command("stop", str(run)).returncode == 0

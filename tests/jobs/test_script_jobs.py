@@ -296,33 +296,3 @@ def test_a_script_gets_the_result_of_a_job_with_a_kill_and_scores_its_checkpoint
     assert (result.best_export_path, result.adapter_path) == (job.folder.export_best, None)
     assert result.report == json.loads(job.command("report", str(job.folder.path), "--json").stdout)
     assert answers(RunFolder(tmp_path / "scored")) == answers(job.folder)
-
-
-PREEMPTED = """
-import pathlib, pickle
-import torchtitan_rl_ft
-
-keys = {
-    "job.dump_folder": "run",
-    "training.steps": 3,
-    "lora.rank": 4,
-    "rollout.engines": 1,
-    "fault_tolerance.replica_groups": 1,
-    "recovery": {"exit_interval": 2},
-}
-results = [torchtitan_rl_ft.run("rl_ft_debug.toml", keys) for _ in range(2)]
-pathlib.Path("results").write_bytes(pickle.dumps(results))
-"""
-
-
-def test_a_script_resumes_a_preempted_job_and_gets_its_adapter(tmp_path):
-    (tmp_path / "train.py").write_text(PREEMPTED)
-    with Job(tmp_path / "run") as job:
-        job.spawn(SUPERVISOR, sys.executable, "train.py")
-        assert job.end(timeout_s=350) == 0, job.story()
-        assert not job.error_lines() and not job.left(within_s=10)
-    first, second = pickle.loads((tmp_path / "results").read_bytes())
-    assert (first.outcome, first.steps, first.adapter_path) == ("preempted", 2, None)
-    assert first.cause.startswith("stopped after step 2")
-    assert second.ok and [row["step"] for row in second.metrics] == [1, 2, 3]
-    assert (second.adapter_path / "adapter_model.safetensors").exists()

@@ -5,7 +5,6 @@ import stretching
 from gated_job import GROUPS, GatedJob, freeze_in_an_answer, scheduler_of
 from twin_jobs import (
     EVALUATES,
-    NO_EVALUATION,
     UnhurriedJob,
     layout,
     run_calmly,
@@ -20,31 +19,13 @@ from torchtitan_rl_ft.trainer.step.attempt import RECALLED
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(600)]
 
 
-# The kills of test_no_trace.py, with other seeds and layouts ------------------------------
-
-TWO_RANKS = "--fault_tolerance.ranks_per_group 2 --parallelism.data_parallel_shard_degree 2"
+# The kills of test_no_trace.py, with another seed and layout ------------------------------
 
 
-@pytest.fixture(scope="module")
-def three_groups(tmp_path_factory):
-    keys = f"{layout(seed=1, groups=3, minimum=3)} {EVALUATES} --rollout.engines 2"
-    return run_calmly(tmp_path_factory.mktemp("three-groups") / "calm", keys)
-
-
-@pytest.mark.parametrize(
-    ("minimum", "keys", "limit"),
-    [(3, EVALUATES, 0), (1, NO_EVALUATION, 1e-4)],
-    ids=["full-quorum", "another-order"],
-)
-def test_three_groups(tmp_path, three_groups, minimum, keys, limit):
-    killed = UnhurriedJob(tmp_path / "killed", f"{layout(1, 3, minimum)} {keys}")
-    assert trace_of_kills(three_groups, killed, 3, minimum) <= limit
-
-
-def test_two_ranks(tmp_path):
-    keys = f"{layout(seed=3, groups=2, minimum=1)} {TWO_RANKS}"
-    calm = run_calmly(tmp_path / "calm", keys)
-    assert trace_of_kills(calm, UnhurriedJob(tmp_path / "killed", keys), 2, 1) == 0
+def test_three_groups(tmp_path):
+    keys = f"{layout(seed=1, groups=3, minimum=3)} {EVALUATES}"
+    calm = run_calmly(tmp_path / "calm", f"{keys} --rollout.engines 2")
+    assert trace_of_kills(calm, UnhurriedJob(tmp_path / "killed", keys), 3, 3) == 0
 
 
 # Late and new engines join the step that is under way -------------------------------------

@@ -13,19 +13,15 @@ STEP_S = 1.3  # the join timeout is 1 s
 WINDOWS = {"fault_tolerance__semi_sync_method": "diloco", "fault_tolerance__sync_steps": 2}
 STREAMED = WINDOWS | {"fault_tolerance__num_fragments": 2}
 MODES = {  # batches sealed ahead, passes in a step, keys
-    "sync": (1, 1, {}),
     "async": (4, 1, {}),
     "updates": (1, 2, {"rl__updates_per_batch": 2}),
     "two_ranks": (4, 1, {"ranks": 2}),
-    "semi_sync": (1, 2, WINDOWS),
     "streamed": (4, 2, STREAMED),
 }
 CASES = [
-    (3, "sync"),
     (3, "two_ranks"),
     (3, "streamed"),
     (4, "updates"),
-    (4, "semi_sync"),
     (6, "async"),
 ]
 

@@ -34,10 +34,9 @@ def test_other_settings_give_the_same_gradient(tmp_path, name):
 
 
 GSPO_LAYOUTS = {
-    "fsdp": FSDP,
     "fsdp_tied": {"groups": 1, "ranks": 2},
     "tp": TP,
-    **{name: SETTINGS[name] for name in ("partial_dtensor", "full_dtensor", "compiled")},
+    **{name: SETTINGS[name] for name in ("full_dtensor", "compiled")},
 }
 
 

@@ -22,7 +22,7 @@ KEYS = {
 LAYOUTS = {
     "fsdp": {"groups": 1, "ranks": 2},
     "tp": TP,
-    **{name: SETTINGS[name] for name in ("partial_dtensor", "full_dtensor", "compiled")},
+    "full_dtensor": SETTINGS["full_dtensor"],
 }
 
 

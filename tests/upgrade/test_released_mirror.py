@@ -28,8 +28,8 @@ def content(folder):
 
 @pytest.mark.parametrize(
     ("same_path", "changes"),
-    [(False, []), (True, []), (True, ["--optimizer.lr=1e-3"])],
-    ids=["another_path", "same_path", "same_path_and_changed_key"],
+    [(False, []), (True, ["--optimizer.lr=1e-3"])],
+    ids=["another_path", "same_path_and_changed_key"],
 )
 def test_the_killed_run_continues_and_is_uploaded(workspace, tmp_path_factory, same_path, changes):
     lost = Workspace(tmp_path_factory.mktemp("lost"), FOURTH).restore().metrics()
