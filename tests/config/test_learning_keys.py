@@ -340,12 +340,8 @@ def test_a_key_that_cannot_act_is_named(observe, key, value, others):
     assert any(key in message for message in new), new
 
 
-def by_cost(key):
-    slow = EFFECTS[key].observer in (weights, episode) and not key.startswith("lr_scheduler")
-    return pytest.param(key, marks=[pytest.mark.extended] * slow)
-
-
-@pytest.mark.parametrize("key", list(map(by_cost, EFFECTS)))
+@pytest.mark.extended
+@pytest.mark.parametrize("key", EFFECTS)
 def test_a_key_changes_the_job(observe, key):
     observer, value, needs, inputs = EFFECTS[key]
     assert observe(observer, needs | inputs | {key: value}) != observe(observer, needs | inputs)

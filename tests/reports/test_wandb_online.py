@@ -16,7 +16,7 @@ from torchtitan_rl_ft.base.events.jsonl import JsonlTail
 from torchtitan_rl_ft.base.events.types import decode_line
 from torchtitan_rl_ft.reports.notices import notice
 
-pytestmark = pytest.mark.timeout(240)
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(240)]
 
 ROLE = """
 import sys, types

@@ -17,7 +17,7 @@ from torchtitan_rl_ft.job.chaos.proxy import TcpProxy
 from torchtitan_rl_ft.serving.joining import link
 from torchtitan_rl_ft.serving.joining.ticket import JoinKey
 
-pytestmark = pytest.mark.timeout(180)
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(180)]
 
 NORM = "model.norm.weight"
 SLOW = {"FAKE_SGLANG_FAULTS": json.dumps({"token_s": 0.02})}

@@ -308,6 +308,7 @@ SENT = {
 }
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("case", SENT)
 def test_a_less_direct_setting_is_copied(project, case):
     task, result, script = SENT[case]

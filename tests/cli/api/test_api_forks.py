@@ -14,7 +14,7 @@ from torchtitan_rl_ft.base.host import process
 from torchtitan_rl_ft.base.run_folder import ProcessId
 from torchtitan_rl_ft.task.plugins.forks import server
 
-pytestmark = [pytest.mark.cold, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.extended, pytest.mark.cold, pytest.mark.timeout(180)]
 
 
 @pytest.fixture
