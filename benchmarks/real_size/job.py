@@ -59,7 +59,7 @@ def job_file(load: Load, folder: Path) -> Path:
         "rollout.max_concurrent_groups": groups,
         "rollout.max_prompt_tokens": 32,
         "rollout.max_response_tokens": load.length,
-        "rollout.weight_transport": "nixl",
+        "rollout.weight_transport": "memory",
         "rollout.retain_ttl": 0,
     }
     lines = (f"{key} = {msgspec.json.encode(value).decode()}\n" for key, value in keys.items())

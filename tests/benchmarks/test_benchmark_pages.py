@@ -164,6 +164,6 @@ def test_the_transport_is_that_of_the_last_policy():
         who = {"run": "r", "role": "serving", "name": "serving", "attempt": 1, "pid": 1}
         return Event(**who, wall_s=1.0, mono_s=1.0, kind=kind, data={"transport": transport})
 
-    initial, trained = event(Kind.PUBLISH, "disk"), event(Kind.PUBLISH, "nixl")
+    initial, trained = event(Kind.PUBLISH, "disk"), event(Kind.PUBLISH, "memory")
     assert transport_of([]) == ""
-    assert transport_of([initial, trained, event(Kind.INSTALL, "disk")]) == "nixl"
+    assert transport_of([initial, trained, event(Kind.INSTALL, "disk")]) == "memory"

@@ -38,7 +38,7 @@ def test_a_quick_run_leaves_the_results_alone(tmp_path, monkeypatch, capsys):
     full, quick = tmp_path / "results.json", tmp_path / "outputs" / "quick.json"
     monkeypatch.setattr(overhead, "RESULTS", full)
     monkeypatch.setattr(overhead, "QUICK", quick)
-    monkeypatch.setattr(overhead, "measure", lambda load, steps: ([STEP] * steps, "nixl"))
+    monkeypatch.setattr(overhead, "measure", lambda load, steps: ([STEP] * steps, "memory"))
     monkeypatch.setattr(sys, "argv", ["overhead", "--quick", "--verify"])
     assert overhead.main() == 0 and not full.exists()
     assert json.loads(quick.read_text())["aims"] == {}

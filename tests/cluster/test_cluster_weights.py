@@ -46,7 +46,7 @@ class Run:
         given = {
             "run": str(self.folder.path),
             "model": str(self.model),
-            "rollout": {"weight_transport": "nixl", **rollout},
+            "rollout": {"weight_transport": "memory", **rollout},
             "weights": self.weights,
             "cluster": {"launcher": "ray", "node_timeout_s": 6.0},
             "job": {"use_gpus": False},

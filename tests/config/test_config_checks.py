@@ -217,8 +217,8 @@ BROKEN = [
     ("--rollout.engines 0", ["rollout.engines = 0"]),
     ("--rollout.min_engines 3", ["rollout.min_engines = 3", "rollout.engines = 2"]),
     (
-        "--rollout.weight_transport nixl --rollout.external_urls http://h:1",
-        ["rollout.weight_transport = 'nixl'", "rollout.external_urls", "use auto or disk"],
+        "--rollout.weight_transport memory --rollout.external_urls http://h:1",
+        ["rollout.weight_transport = 'memory'", "rollout.external_urls", "use auto or disk"],
     ),
     *(
         (f"--rollout.join_address {address}", [f"join_address = '{address}'", "write HOST:PORT"])
@@ -238,7 +238,7 @@ BROKEN = [
     ("--weights.fetch_timeout_s -1", ["weights.fetch_timeout_s = -1"]),
     (
         "--weights.stall_timeout_s 60 --weights.fetch_timeout_s 60",
-        ["weights.stall_timeout_s = 60", "weights.fetch_timeout_s = 60", "no other holder"],
+        ["weights.stall_timeout_s = 60", "weights.fetch_timeout_s = 60", "no other server"],
     ),
     ("--weights.ucx_port_range 46000", ["weights.ucx_port_range = '46000'", "FIRST-LAST"]),
     ("--weights.ucx_port_range 5-70000", ["weights.ucx_port_range = '5-70000'"]),

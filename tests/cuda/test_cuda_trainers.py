@@ -16,7 +16,7 @@ GUARDS = {
 SYNC = {
     "ranks": 2,
     "rl__kl_coef": 0.1,
-    "rollout__weight_transport": "nixl",
+    "rollout__weight_transport": "memory",
     "recovery__rerun_mode": "validate_results",
     "rollout__save_debug_train_data": "dumps/{rollout_id}.pt",
 }

@@ -12,7 +12,7 @@ from torchtitan_rl_ft.trainer.publishing.publisher import PolicyPublisher, Publi
 class Rank:
     """Plays the model and serving. `errors` has the error of the next request to each route."""
 
-    def __init__(self, path, sync=False, transport="nixl", trained=None, lora=None):
+    def __init__(self, path, sync=False, transport="memory", trained=None, lora=None):
         self.run, self.status = RunFolder(path), {}
         self.reader, self.errors, self.asked, self.image = UploadReader(self.run), {}, [], b""
         shapes = [(1200, 1000), (3,), (0, 2), (70, 513)]  # the first has two chunks

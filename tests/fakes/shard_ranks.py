@@ -149,14 +149,14 @@ def rank_main(folder: Path, rank: int) -> None:
                 run,
                 lambda: None,
             )
-            for transport in ("nixl", "disk")
+            for transport in ("memory", "disk")
         }
-        told[f"version {name}"] = publishers["nixl"].publish(Version(1, "ab" * 16))
+        told[f"version {name}"] = publishers["memory"].publish(Version(1, "ab" * 16))
         wholes = {n: getattr(t, "full_tensor", lambda t=t: t)() for n, t in live.tensors().items()}
         if rank == 0:
             body = [wholes[n].detach().contiguous().numpy().tobytes() for n in sorted(wholes)]
             (run.path / "whole").write_bytes(b"".join(body))
-        for step, transport in ((3, "nixl"), (4, "disk")):
+        for step, transport in ((3, "memory"), (4, "disk")):
             settings = PublishSettings(transport, folder, 1 << 20, 0, True, "float32")
             casting = PolicyPublisher(
                 settings, live, Serving(run.path), GroupLink(), run, lambda: None

@@ -183,6 +183,6 @@ def test_the_unchanged_job_of_a_release_keeps_its_samples(release, tmp_path, mon
     (folder := tmp_path / "released").mkdir()
     monkeypatch.chdir(folder)
     harness.unpack(folder, release)
-    found = job.resuming.Resume(resolve(["--job.config_file", *release.job[1:]]))
+    found = job.resuming.Resume(resolve(["--job.config_file", *release.todays_job[1:]]))
     found.check()
     assert not [*found.consequences()] and "with the journal's batches" in found.position()

@@ -59,10 +59,10 @@ def test_ports_that_are_all_taken_are_one_clear_error() -> None:
     assert "\n" not in problem
 
 
-def test_auto_is_nixl_here_and_disk_where_it_cannot_be(tmp_path: Path) -> None:
+def test_auto_is_memory_here_and_disk_where_it_cannot_be(tmp_path: Path) -> None:
     resolved = job(tmp_path, weights__holders=2, weights__ucx_devices="lo")
     decided, choice = transport.decide(resolved, Session(resolved))
-    assert decided.sections.rollout.weight_transport == choice.transport == "nixl"
+    assert decided.sections.rollout.weight_transport == choice.transport == "memory"
     assert any("NIXL works here" in note for note in decided.notes)
     assert Session(decided).folder.id == Session(resolved).folder.id, "the same session"
 
@@ -72,13 +72,13 @@ def test_auto_is_nixl_here_and_disk_where_it_cannot_be(tmp_path: Path) -> None:
     assert "there is no" in choice.reason and "weights.memory_folder" in choice.reason
 
 
-def test_nixl_that_cannot_be_is_an_error(tmp_path: Path) -> None:
+def test_memory_that_cannot_be_used_is_an_error(tmp_path: Path) -> None:
     resolved = job(
         tmp_path,
-        rollout__weight_transport="nixl",
+        rollout__weight_transport="memory",
         weights__memory_folder=str(tmp_path / "none"),
     )
-    with pytest.raises(ConfigError, match=r"weight_transport = 'nixl' .*there is no"):
+    with pytest.raises(ConfigError, match=r"weight_transport = 'memory' .*there is no"):
         transport.decide(resolved, Session(resolved))
 
 
@@ -89,19 +89,19 @@ def test_a_session_that_goes_on_keeps_its_transport(
         raise AssertionError("nothing is to be tried")
 
     monkeypatch.setattr(transport, "choose", untried)
-    auto, strict = job(tmp_path), job(tmp_path, rollout__weight_transport="nixl")
+    auto, strict = job(tmp_path), job(tmp_path, rollout__weight_transport="memory")
     disk = job(tmp_path, rollout__weight_transport="disk")
-    for in_use in ("disk", "nixl"):
+    for in_use in ("disk", "memory"):
         monkeypatch.setattr(Session, "transport_in_use", lambda _, found=in_use: found)
         decided, choice = transport.decide(auto, Session(auto))
         assert decided.get(transport.KEY) == choice.transport == in_use
         assert "kept session" in choice.reason
-    assert transport.decide(strict, Session(strict))[1].transport == "nixl", "no room is needed"
+    assert transport.decide(strict, Session(strict))[1].transport == "memory", "no room is needed"
     monkeypatch.setattr(Session, "transport_in_use", lambda _: "disk")
-    with pytest.raises(ConfigError, match=r"weight_transport = 'nixl'.* has no weight servers"):
+    with pytest.raises(ConfigError, match=r"weight_transport = 'memory'.* has no weight servers"):
         transport.decide(strict, Session(strict))
     monkeypatch.setattr(transport, "choose", choose)
-    monkeypatch.setattr(Session, "transport_in_use", lambda _: "nixl")
+    monkeypatch.setattr(Session, "transport_in_use", lambda _: "memory")
     assert transport.decide(disk, Session(disk))[1].transport == "disk", "it takes folders too"
 
 

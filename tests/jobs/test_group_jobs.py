@@ -105,7 +105,7 @@ def test_a_killed_group_heals_uneven_shards_and_the_engine_gets_exact_weights(tm
         assert audit.problems == [] and audit.superseded == 0 and lost_groups(job.folder) == {}
         assert [commit.participants for commit in audit.history] == [2] * STEPS
         installs = [(e.data["transport"], e.data["proof"]) for e in job.events(Kind.INSTALL)]
-        assert installs == [("nixl", "exact")] * (STEPS + 1)
+        assert installs == [("memory", "exact")] * (STEPS + 1)
     export_checkpoint(run, tmp_path / "out")
     saved, published, initial = (
         checkpoint_manifest(folder).model_digest

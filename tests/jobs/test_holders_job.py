@@ -31,7 +31,7 @@ ENGINES = ("engine-0", "engine-1")
 KEYS = (
     *("--training.steps", "100000", "--checkpoint.interval", "5"),
     *("--recovery.role_max_restarts", "10", "--weights.holders", str(len(RELAYS))),
-    *("--rollout.weight_transport", "nixl"),
+    *("--rollout.weight_transport", "memory"),
 )
 
 
@@ -196,7 +196,7 @@ def test_an_engine_killed_while_it_takes_a_version_holds_nobody_up_and_the_next_
     (ready,) = job.since(killed_s, Kind.READY, subject="engine-1")
     assert over.mono_s < ready.mono_s, "nobody waited for the next engine"
     install = job.since(killed_s, **installs)[0]
-    assert install.data["transport"] == "nixl"
+    assert install.data["transport"] == "memory"
     assert install.version >= max(e.version for e in job.published() if e.mono_s < ready.mono_s)
     # Outside any update round: as soon as it is up, from its relay, which has it.
     installing = {"subject": "engine-1", "new": "installing"}
@@ -308,7 +308,7 @@ def test_a_killed_job_resumes_with_the_same_servers_and_leaves_nothing_in_memory
     steps = ("--training.steps", str(last))
     job.start(*KEYS[2:], *steps)
     assert job.end(timeout_s=120) == ExitCode.DONE, job.story()
-    assert {e.data["transport"] for e in job.published(resumed_s)} == {"nixl"}
+    assert {e.data["transport"] for e in job.published(resumed_s)} == {"memory"}
     assert {name: job.process_of(name) for name in RELAYS} == relays
     assert job.left() == []
     assert not relay_memory.exists()

@@ -54,7 +54,7 @@ def test_a_killed_group_heals_its_experts_and_the_engine_gets_exact_weights(tmp_
     assert second_update_error(job, model, UpdatesReference) > 1e-2
     assert_healed(job)
     assert_served(job, "exact")
-    assert {event.data["transport"] for event in job.events(Kind.INSTALL)} == {"nixl"}
+    assert {event.data["transport"] for event in job.events(Kind.INSTALL)} == {"memory"}
     assert assert_exported(job, model, transformers_model) == set()
     assert len(list(job.folder.export.glob("model-*-of-*.safetensors"))) > 1
 

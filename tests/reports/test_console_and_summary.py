@@ -479,9 +479,9 @@ def test_summary_of_a_run_that_trains_nothing():
 @pytest.mark.parametrize(
     ("published", "told"),
     [
-        ([], "nixl"),
-        ([(0, "disk")], "nixl"),
-        ([(0, "disk"), (1, "nixl")], "nixl"),
+        ([], "memory"),
+        ([(0, "disk")], "memory"),
+        ([(0, "disk"), (1, "memory")], "memory"),
         ([(1, "disk")], "disk"),
     ],
 )
@@ -490,7 +490,7 @@ def test_the_summary_names_the_transport_of_what_was_trained(published, told):
     who = {"run": "r", "role": "serving", "name": "serving", "attempt": 1, "pid": 1}
     who |= {"wall_s": 1.0, "mono_s": 1.0, "kind": Kind.PUBLISH}
     events = [Event(**who, step=step, data={"transport": by}) for step, by in published]
-    found = summarise(events, [], outcome="complete", total_steps=3, transport="nixl")
+    found = summarise(events, [], outcome="complete", total_steps=3, transport="memory")
     assert f"transport  {told}" in "\n".join(render(found, "/run"))
 
 

@@ -25,7 +25,7 @@ class RelayRun:
         self.weights: dict[str, Any] = {"memory_folder": str(self.memory), "piece_mb": 1}
 
     def start(self, **rollout: Any) -> ServingRole:
-        settings = {"weight_transport": "nixl", **self._rollout, **rollout}
+        settings = {"weight_transport": "memory", **self._rollout, **rollout}
         self._roles.append(start_serving(self.folder, weights=self.weights, **settings))
         return self._roles[-1]
 

@@ -56,9 +56,10 @@ def unpack_mirror(folder, release=FOURTH, *, same_path=False, completed=False):
 
 
 def upgrade_job_file(folder):
-    """Take the changelog's upgrade step in the user's own file. What the run stored stays."""
+    """Take the changelog's upgrade steps in the user's own file. What the run stored stays."""
     file = folder / "job.toml"
-    file.write_text(re.sub(r"(?m)^max_reward_failures = .*\n", "", file.read_text()))
+    text = re.sub(r"(?m)^max_reward_failures = .*\n", "", file.read_text())
+    file.write_text(text.replace('weight_transport = "nixl"', 'weight_transport = "memory"'))
 
 
 def extract(file, folder):
@@ -129,6 +130,7 @@ class Workspace:
 
     def __init__(self, path, release=FIRST):
         self.path, self.run, self.release = path, path / "run", release
+        self.words = release.todays_job
         self.sessions = path / "state" / "torchtitan_rl_ft" / "sessions"
         self.env = {k: v for k, v in os.environ.items() if not k.startswith("TORCHTITAN_RL_FT_")}
         imports = [str(PLUGIN), str(path), *filter(None, [self.env.get("PYTHONPATH")])]
@@ -198,7 +200,7 @@ class Workspace:
         """Start the release's job as its user did."""
         script = self.release.script
         program = (sys.executable, script) if script else COMMAND
-        self.start(*self.release.job, *changes, program=program)
+        self.start(*self.words, *changes, program=program)
 
     def supervisor(self):
         """The job's own process, as opposed to its script and that script's fork server."""

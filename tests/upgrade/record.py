@@ -210,4 +210,5 @@ if __name__ == "__main__":
     chosen = {release.commit: release for release in RELEASES}[sys.argv[1]]
     for part in sys.argv[2:]:
         with tempfile.TemporaryDirectory() as folder, Workspace(Path(folder), chosen) as workspace:
+            workspace.words = workspace.release.job
             parts[part](workspace)

@@ -20,6 +20,11 @@ class Release:
     script: str = ""
     """The script that takes the words of `job`, if `torchtitan` does not."""
 
+    @property
+    def todays_job(self):
+        """`job` after the changelog's upgrade steps."""
+        return tuple("memory" if word == "nixl" else word for word in self.job)
+
     def __str__(self):
         return self.commit
 

@@ -35,7 +35,7 @@ def test_the_killed_run_continues_and_is_uploaded(workspace, tmp_path_factory, s
     lost = Workspace(tmp_path_factory.mktemp("lost"), FOURTH).restore().metrics()
     mirror = unpack_mirror(workspace.path, same_path=same_path)
     released = manifest_of(mirror)
-    workspace.start(*FOURTH.job, "--training.steps=8", *changes)
+    workspace.start(*FOURTH.todays_job, "--training.steps=8", *changes)
     assert workspace.exit_code() == 0, workspace.log()
 
     metrics = workspace.metrics()
@@ -94,7 +94,7 @@ def test_an_edited_reward_may_continue_a_mirror_that_records_no_code(workspace):
 
 def test_another_experiment_is_refused(workspace):
     released = manifest_of(mirror := unpack_mirror(workspace.path))
-    workspace.start(*FOURTH.job, "--optimizer.lr=1e-3")
+    workspace.start(*FOURTH.todays_job, "--optimizer.lr=1e-3")
     assert workspace.exit_code() == 2 and "optimizer.lr" in workspace.log()
     assert manifest_of(mirror) == released
 
@@ -104,7 +104,7 @@ def test_a_script_gets_the_result_of_the_completed_run(workspace):
     steps = manifest_of(mirror)["tip"]
     (weights,) = map(content, mirror.glob("export-step-*"))
     script = (sys.executable, "-c", SCRIPT)
-    workspace.start(*FOURTH.job[1:], "--training.steps", steps, program=script)
+    workspace.start(*FOURTH.todays_job[1:], "--training.steps", steps, program=script)
     assert workspace.exit_code() == 0, workspace.log()
 
     result = json.loads((workspace.path / "result.json").read_text())

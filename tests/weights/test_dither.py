@@ -60,7 +60,7 @@ def test_what_is_not_finite_stays_so(dtype):
     assert values[:2].isnan().all() and values[2:].isinf().all()
 
 
-@pytest.mark.parametrize("transport", ["nixl", "disk"])
+@pytest.mark.parametrize("transport", ["memory", "disk"])
 def test_every_version_is_dithered_alike(tmp_path, transport):
     base, factors = adapted(1e-4)
     lora = SimpleNamespace(factors=lambda: factors)

@@ -66,7 +66,7 @@ def published(rank, step):
     return safetensors.torch.load(rank.image), False
 
 
-@pytest.mark.parametrize("transport", ["nixl", "disk"])
+@pytest.mark.parametrize("transport", ["memory", "disk"])
 @pytest.mark.parametrize("dtype", ["bfloat16", "float16", "float32", None])
 def test_the_bytes_are_those_that_the_engine_would_cast(tmp_path, transport, dtype):
     """None stands for engines that differ."""
@@ -79,7 +79,7 @@ def test_the_bytes_are_those_that_the_engine_would_cast(tmp_path, transport, dty
     assert on_disk == (transport == "disk")
 
 
-@pytest.mark.parametrize("transport", ["nixl", "disk"])
+@pytest.mark.parametrize("transport", ["memory", "disk"])
 def test_a_weight_that_overflows_in_the_cast_is_refused(tmp_path, transport):
     rank = Rank(tmp_path, transport=transport, trained="float32")
     rank.status, rank.weights["layer.1"][0] = {"dtype": "float16"}, 1e5

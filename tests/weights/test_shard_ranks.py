@@ -61,7 +61,7 @@ def test_the_ranks_write_the_whole_image_each_byte_once(folder, layout):
 
 
 @pytest.mark.timeout(120)
-@pytest.mark.parametrize("over", ["nixl", "disk"])
+@pytest.mark.parametrize("over", ["memory", "disk"])
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_a_nan_on_one_rank_is_refused_by_all(folder, layout, over):
     refused = {said.get(f"NaN {layout} {over}") for said in told(folder)}

@@ -13,7 +13,7 @@ pytestmark = [pytest.mark.extended, pytest.mark.timeout(400)]
 
 class UploadRun(TrainerRun):
     def __init__(self, path: Path, **keys) -> None:
-        given = {"rollout__weight_transport": "nixl", "fault_tolerance__min_replica_size": 1}
+        given = {"rollout__weight_transport": "memory", "fault_tolerance__min_replica_size": 1}
         super().__init__(path, forked=True, **{**given, **keys})
         self.env["PROBE_POLICY"] = "1"
 

@@ -43,44 +43,46 @@ def nixl_is_not_tried(monkeypatch):
 
 
 def test_one_node_needs_no_nixl():
-    assert choose(job()) == choose(job("nixl")) == TransportChoice("nixl", "through shared memory")
-    assert choose(job(), Probe("not installed")).transport == "nixl"
+    assert (
+        choose(job()) == choose(job("memory")) == TransportChoice("memory", "through shared memory")
+    )
+    assert choose(job(), Probe("not installed")).transport == "memory"
     assert choose(job("disk")) == TransportChoice("disk", "as configured")
 
 
 def test_several_nodes_need_no_nixl_for_patches(tmp_path, monkeypatch):
     monkeypatch.setattr(node_check, "probe", choice.probe)
-    several = job("nixl", weights__holders=2, weights__ucx_port_range="46000-46001")
-    assert choose(several).transport == "nixl"
+    several = job("memory", weights__holders=2, weights__ucx_port_range="46000-46001")
+    assert choose(several).transport == "memory"
     bare = Machine(has_module=lambda name: False)
     assert not list(rules.transport(CheckedJob(several, bare)))
-    assert "[ucx]" in next(rules.transport(CheckedJob(job("nixl", **NIXL), bare)))
+    assert "[ucx]" in next(rules.transport(CheckedJob(job("memory", **NIXL), bare)))
     cluster = job(cluster__launcher="ray", weights__memory_folder=str(tmp_path))
     assert choose(cluster).reason == "as patches over TCP between the nodes"
     assert node_problem(check := NodeCheck.of(cluster, 1), "127.0.0.1") is None and not check.ports
 
 
 def test_several_nodes_with_ucx_devices_need_nixl():
-    assert choose(job(**NIXL), Probe(None)) == TransportChoice("nixl", "NIXL works here")
+    assert choose(job(**NIXL), Probe(None)) == TransportChoice("memory", "NIXL works here")
     assert choose(job(**NIXL), Probe("broken")) == TransportChoice("disk", "broken")
     with pytest.raises(TransportUnavailable, match="broken"):
-        choose(job("nixl", **NIXL), Probe("broken"))
+        choose(job("memory", **NIXL), Probe("broken"))
 
 
 @pytest.mark.parametrize("why", CANNOT)
-def test_auto_falls_back_with_a_reason_where_nixl_is_an_error(why):
+def test_auto_falls_back_with_a_reason_where_memory_is_an_error(why):
     found = choose(job(**CANNOT[why]))
     assert found.transport == "disk" and why in found.reason
     with pytest.raises(TransportUnavailable, match=why):
-        choose(job("nixl", **CANNOT[why]))
-    idle = job("nixl", rollout__debug_mode="rollout_only", **CANNOT[why])
+        choose(job("memory", **CANNOT[why]))
+    idle = job("memory", rollout__debug_mode="rollout_only", **CANNOT[why])
     assert choose(idle).transport == "disk", "a debug mode transfers nothing"
 
 
 def test_a_server_needs_room_for_two_versions(tmp_path, monkeypatch):
     model = make_tiny_model(tmp_path / "model", seed=0)
     size = 4 * stored_parameters(model)
-    for free, transport in ((2 * size, "nixl"), (2 * size - 1, "disk")):
+    for free, transport in ((2 * size, "memory"), (2 * size - 1, "disk")):
         monkeypatch.setattr(choice, "free_bytes", lambda folder, free=free: free)
         found = choose(job(model__hf_assets_path=str(model)))
         assert found.transport == transport and bool(found.warning) == (transport == "disk")
@@ -88,14 +90,14 @@ def test_a_server_needs_room_for_two_versions(tmp_path, monkeypatch):
     for told in ("TOO SMALL", "--shm-size=1g", "medium: Memory", "weights.memory_folder"):
         assert told in found.warning
     halved = job(model__hf_assets_path=str(model), rollout__engine_args=["--dtype=bfloat16"])
-    assert choose(halved).transport == "nixl"
+    assert choose(halved).transport == "memory"
     assert stored_parameters(tmp_path / "none") == 0
 
 
 def test_a_job_that_takes_workers_never_falls_back(tmp_path, monkeypatch):
     model = make_tiny_model(tmp_path / "model", seed=0)
     joinable = job(model__hf_assets_path=str(model), rollout__join_address="127.0.0.1:7700")
-    assert choose(joinable) == TransportChoice("nixl", "through shared memory")
+    assert choose(joinable) == TransportChoice("memory", "through shared memory")
     monkeypatch.setattr(choice, "free_bytes", lambda folder: 1000)
     with pytest.raises(TransportUnavailable, match="/dev/shm has room for .* --shm-size=1g"):
         choose(joinable)
@@ -107,14 +109,14 @@ def test_check_warns_of_a_containers_shared_memory(monkeypatch):
     warning = choice.small_memory_warning(job(**halved), parameters)
     for told in ("TOO SMALL", "0.07 GB", "32.76 GB", "--shm-size=46g", "medium: Memory"):
         assert told in warning
-    assert "will not start" in choice.small_memory_warning(job("nixl"), parameters)
+    assert "will not start" in choice.small_memory_warning(job("memory"), parameters)
     assert choice.small_memory_warning(job("disk"), parameters) is None
     assert choice.small_memory_warning(job(), 100_000) is None
 
 
 def test_a_cluster_never_falls_back_and_is_not_judged_by_its_head():
     small_head = job(cluster__launcher="ray", weights__memory_folder="/nowhere")
-    assert choose(small_head).transport == "nixl"
+    assert choose(small_head).transport == "memory"
     assert choice.small_memory_warning(small_head, 10**12) is None
     on_disk = job("disk", cluster__launcher="ray")
     assert choose(on_disk).transport == "disk" and NodeCheck.of(on_disk, 1) is None
@@ -178,10 +180,10 @@ def test_the_choice_is_part_of_the_jobs_configuration_and_survives_overrides(tmp
     """Roles read it from the run folder, and have arguments of their own."""
     key = "rollout.weight_transport"
     resolved = resolve(["--job.dump_folder", str(tmp_path)])
-    chosen = resolved.with_choice(key, "nixl", "NIXL works here")
-    assert chosen.get(key) == chosen.sections.rollout.weight_transport == "nixl"
+    chosen = resolved.with_choice(key, "memory", "NIXL works here")
+    assert chosen.get(key) == chosen.sections.rollout.weight_transport == "memory"
     assert not chosen.given(key) and resolved.get(key) == "auto"
     assert any("NIXL works here" in note for note in chosen.notes)
     chosen.write()
     read = Resolved.read(tmp_path)
-    assert read.with_overrides([Override("fault_tolerance.replica_id", 1)]).get(key) == "nixl"
+    assert read.with_overrides([Override("fault_tolerance.replica_id", 1)]).get(key) == "memory"

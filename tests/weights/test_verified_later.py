@@ -22,7 +22,7 @@ from torchtitan_rl_ft.trainer.publishing.publisher import PolicyPublisher, Publi
 from torchtitan_rl_ft.weights.image import WEIGHTS_FILE
 
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(120)]
-either_transport = pytest.mark.parametrize("transport", ["nixl", "disk"])
+either_transport = pytest.mark.parametrize("transport", ["memory", "disk"])
 
 
 class Trainer:
@@ -120,7 +120,7 @@ async def test_damage_that_is_found_later_reaches_no_engine(tmp_path, transport,
 async def test_in_sync_mode_engines_load_meanwhile_and_serve_afterwards(
     tmp_path, monkeypatch, damaged
 ):
-    async with trainer_of(tmp_path, "nixl", monkeypatch, sync=True) as trainer:
+    async with trainer_of(tmp_path, "memory", monkeypatch, sync=True) as trainer:
         pool, releases = trainer.pool, trainer.pool.service.versions
         number = await trainer.publish(1)
         while await next(pool.service.pool.engines).client.held_version(5) != number:

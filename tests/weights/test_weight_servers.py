@@ -111,8 +111,11 @@ async def test_engines_load_the_file_that_the_trainer_wrote(tmp_path, model):
             written = Path(body["uploads"][0][0]["file"])
             assert pool.seen("publish", version=step)[0]["path"] == str(written.parent)
         assert len(folders(pool, "relay-0/*")) == 2
-        assert {(e["transport"], e["proof"]) for e in pool.seen("install")} == {("nixl", "exact")}
-        assert pool.service.status()["transport"] == "nixl" and servers(pool)[0]["holds"] == [3, 4]
+        assert {(e["transport"], e["proof"]) for e in pool.seen("install")} == {("memory", "exact")}
+        assert pool.service.status()["transport"] == "memory" and servers(pool)[0]["holds"] == [
+            3,
+            4,
+        ]
         directory = await get(pool, "/v1/holders")
         assert [(w["step"], w["relays"]) for w in directory["wanted"]] == [(4, ["relay-0"])]
         (holder,) = directory["holders"]

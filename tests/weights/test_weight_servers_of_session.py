@@ -47,7 +47,7 @@ def test_a_killed_role_leaves_the_version_in_memory_and_the_next_one_goes_on_wit
 ) -> None:
     first = run.start()
     assert run.publish(first, 1)["version"] == 1
-    assert first.status()["transport"] == "nixl"
+    assert first.status()["transport"] == "memory"
     engine, relay = first.engines()[0], relay_of(first)
     first.process.kill()
     first.process.wait(10)

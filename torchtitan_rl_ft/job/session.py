@@ -33,6 +33,7 @@ from torchtitan_rl_ft.config.derived.debug_mode import DebugMode, debug_mode, jo
 from torchtitan_rl_ft.config.derived.session_identity import frozen, identify
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
+from torchtitan_rl_ft.job.upgrade.events import todays_transport
 from torchtitan_rl_ft.serving.engines.health_times import HealthTimes
 from torchtitan_rl_ft.serving.engines.records import EngineRecords, RecordsCorrupt
 from torchtitan_rl_ft.serving.session.ending import end_engines, is_listening, remove
@@ -210,7 +211,8 @@ class Session:
             return None
         client = client_of(self.folder, record.serving)
         try:
-            return client.get(STATUS_ROUTE, deadline_s=ATTACH_TIMEOUT_S).get("transport")
+            status = client.get(STATUS_ROUTE, deadline_s=ATTACH_TIMEOUT_S)
+            return todays_transport(status.get("transport"))
         except (RoleRefused, RoleUnreachable):
             return None
         finally:

@@ -23,17 +23,19 @@ def decide(
     resolved: Resolved, session: Session, parameters: int | None = None
 ) -> tuple[Resolved, TransportChoice]:
     """The job with "auto" replaced by a transport, and the reason for it. Raises ConfigError if
-    "nixl" is configured and cannot be used."""
+    "memory" is configured and cannot be used."""
     wanted, plan = resolved.sections.rollout.weight_transport, JobPlan.of(resolved.sections)
     in_use = session.transport_in_use() if wanted != "disk" else None
     if in_use == "disk":
         reason = f"the kept session {session.folder.id} has no weight servers"
-        if wanted == "nixl" or plan.on_cluster:
+        if wanted == "memory" or plan.on_cluster:
             remedy = f"stop it first, or use {'disk' if plan.on_cluster else 'auto'}"
             raise ConfigError(f"{resolved.where(KEY)}: {reason}: {remedy}")
         choice = TransportChoice("disk", reason)
-    elif in_use == "nixl":  # no checks: its servers already occupy the memory and the ports
-        choice = TransportChoice("nixl", f"the kept session {session.folder.id} has weight servers")
+    elif in_use == "memory":  # no checks: its servers already occupy the memory and the ports
+        choice = TransportChoice(
+            "memory", f"the kept session {session.folder.id} has weight servers"
+        )
     else:
         try:
             choice = choose(resolved, parameters=parameters)

@@ -86,7 +86,7 @@ class Routes:
             web.post(ReserveRequest.route, self.reserve),
             web.post(ReserveCopy.route, functools.partial(self.reserve, copy=True)),
             web.post(CopyRequest.route, self.copy),
-            web.get("/v1/holders", self.holders),
+            web.get("/v1/holders", self.weight_servers),
         ]
 
     async def reserve(self, request: web.Request, copy: bool = False) -> web.Response:
@@ -161,7 +161,7 @@ class Routes:
             return web.json_response({**answer, "awaits_publish": awaits})
         return web.json_response(await service.wait_version(query.after, timeout_s))
 
-    async def holders(self, request: web.Request) -> web.Response:
+    async def weight_servers(self, request: web.Request) -> web.Response:
         """List the versions that engines need, and what each weight server holds and sends."""
         servers = self._service.weight_servers
         assert servers is not None

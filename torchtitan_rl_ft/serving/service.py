@@ -296,7 +296,7 @@ class ServingService:
             "proof": target.proof.kind if target is not None else None,
             "dtype": self.versions.dtype,
             "groups": self.pool.groups(),
-            "transport": "disk" if servers is None else "nixl",
+            "transport": "disk" if servers is None else "memory",
             "relays": [] if servers is None else [server.to_json() for server in servers.all],
             "engines": [slot.to_json() for slot in self.pool.slots] + joined,
             "in_flight": sum(e.in_flight for e in self.pool.engines),

@@ -75,7 +75,7 @@ def test_a_machine_on_which_all_works(
 
 def test_nixl_is_not_examined_without_ucx_devices(tried: list[Probe]) -> None:
     tried.clear()
-    job = resolved(weights__holders=2, rollout__weight_transport="nixl")
+    job = resolved(weights__holders=2, rollout__weight_transport="memory")
     findings = {f.name: f for f in doctor.examine(job)}
     assert findings["transport"].ok and not findings.keys() & {"nixl", "network", "ports", "ptrace"}
 
@@ -84,14 +84,14 @@ def test_nixl_that_does_not_work_is_a_fault_only_where_it_is_asked_for(
     tried: list[Probe], capsys: pytest.CaptureFixture[str]
 ) -> None:
     tried.append(FAILS)
-    assert cli.main(["doctor", *NIXL, "--rollout.weight_transport", "nixl"]) == ExitCode.DONE
-    assert "is nixl: through shared memory" in capsys.readouterr().out
+    assert cli.main(["doctor", *NIXL, "--rollout.weight_transport", "memory"]) == ExitCode.DONE
+    assert "is memory: through shared memory" in capsys.readouterr().out
     nodes = ["doctor", *NIXL, "--weights.holders", "2"]
     assert cli.main(nodes) == ExitCode.DONE
     out = capsys.readouterr().out
     assert "rollout.weight_transport = 'auto' (default) is disk: see nixl" in out
     assert "not usable: no device is found" in out
-    assert cli.main([*nodes, "--rollout.weight_transport", "nixl"]) == ExitCode.FAILED
+    assert cli.main([*nodes, "--rollout.weight_transport", "memory"]) == ExitCode.FAILED
     assert "FAULT  transport" in capsys.readouterr().out
 
 

@@ -36,7 +36,7 @@ pytestmark = pytest.mark.timeout(120)
 
 NEW = "--job.dump_folder=new"
 OWN = "--model.hf_assets_path=own"
-NIXL = "--rollout.weight_transport=nixl"
+MEMORY = "--rollout.weight_transport=memory"
 NGRAM = '--rollout.engine_args=["--speculative-algorithm=NGRAM"]'
 
 
@@ -213,8 +213,8 @@ SORTING = "--rl.data_source=torchtitan_rl_ft.rollout.tasks.sorting:SortDigits"
         ("damaged_session", [], "session.json", 0),
         ("closed_state", [NEW], "set XDG_STATE_HOME", 0),
         ("stranger", [], "a serving role is alive", 0),
-        ("untouched", [NIXL, "--weights.memory_folder=/absent"], "there is no /absent", 0),
-        ("taken_port", [NIXL], "free ports", 0),
+        ("untouched", [MEMORY, "--weights.memory_folder=/absent"], "there is no /absent", 0),
+        ("taken_port", [MEMORY], "free ports", 0),
         ("untouched", ["--fault_tolerance.process_group=nccl"], "nccl needs GPUs", 0),
         ("untouched", [NEW, NGRAM], "cannot run on a CPU", 2),
         ("full_disk", [NEW], "the disk must hold", 2),

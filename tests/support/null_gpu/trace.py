@@ -61,7 +61,7 @@ class Case:
         has_recipe = keys and keys[0].endswith(".toml")
         keys = [f"--job.config_file={keys[0]}", *keys[1:]] if has_recipe else [*GUIDE, *keys]
         keys += [f"--model.hf_assets_path={models.write(folder, model)}", "--model.flavor=hf"]
-        keys += [f"--job.dump_folder={folder}/run", "--rollout.weight_transport=nixl"]
+        keys += [f"--job.dump_folder={folder}/run", "--rollout.weight_transport=memory"]
         keys += ["--recovery.warm_trainers=false", "--recovery.warm_engines=false"]  # not traced
         with machine(int(gpus), float(gib)):
             job = resolve(keys)

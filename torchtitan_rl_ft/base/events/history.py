@@ -16,6 +16,9 @@ from torchtitan_rl_ft.base.events import types as ev
 from torchtitan_rl_ft.base.events.bounded import Durations, Recent, StepSet
 from torchtitan_rl_ft.base.events.engine_waits import EngineWaits
 from torchtitan_rl_ft.base.events.metric_rows import Row
+from torchtitan_rl_ft.base.run_format import from_upgrade
+
+_todays_transport = from_upgrade("events:todays_transport")
 
 WALL_JUMP_S = 1.0
 """If the wall clock and the monotonic clock drift apart by more, the wall clock was set."""
@@ -224,7 +227,7 @@ class Segment:
             case ev.Eval():
                 self.evaluations.append(replace(event, raw=None))
             case ev.Publish() if event.step:  # the initial weights always come from a folder
-                self.transport = event.transport or self.transport
+                self.transport = _todays_transport(event.transport) or self.transport
             case ev.Drop():
                 self.drops[event.drop_kind] += 1
             case ev.Move():

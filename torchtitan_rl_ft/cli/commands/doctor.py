@@ -182,7 +182,7 @@ def _nixl(resolved: Resolved, tried: Probe) -> Finding:
     except NixlUnavailable:
         installed = "not installed"
     sections = resolved.sections
-    needed = sections.rollout.weight_transport == "nixl" and sections.weights.holders > 1
+    needed = sections.rollout.weight_transport == "memory" and sections.weights.holders > 1
     if tried.problem is None:
         text = f"{installed}: a transfer between two weight servers worked ({tried.seconds:.1f} s)"
         return Finding("nixl", True, text)

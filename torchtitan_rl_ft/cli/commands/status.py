@@ -261,7 +261,7 @@ def show(found: dict[str, Any], run: Run | None = None) -> list[str]:
         _line("role", f"{t['name']}  process {t['pid']}{_dead(t)}{doing(t['name'])}")
         for t in found.get("trainers", [])
     ]
-    listed = {relay["name"] for relay in found.get("relays", [])}
+    listed = {server["name"] for server in found.get("relays", [])}
     lines += [_line("role", text) for name, text in on_cluster.items() if name not in listed]
     for node, (state, roles) in nodes.items():
         lines.append(_line("node", f"{first_line(node)}  {state}  {', '.join(roles)}".rstrip()))
@@ -294,7 +294,7 @@ def _session_lines(found: dict[str, Any]) -> list[str]:
         lines.append(_line("ends in", duration(max(0.0, found["ttl_left_s"]))))
     if found["transport"] is not None:
         lines.append(_line("transport", found["transport"]))
-    lines += [_line("relay", _relay_text(relay)) for relay in found["relays"]]
+    lines += [_line("relay", _weight_server_text(server)) for server in found["relays"]]
     several = len({e.get("group") for e in found["engines"]}) > 1
     for e in found["engines"]:
         parts = [e.get("name", f"engine-{e['slot']}"), e.get("group") if several else None]
@@ -310,13 +310,13 @@ def _process_on_nodes(entry: dict[str, Any]) -> str:
     return f"process {entry['pid']}{on_nodes(entry.get('nodes') or [entry.get('node')])}"
 
 
-def _relay_text(relay: dict[str, Any]) -> str:
-    parts = [relay["name"]]
-    parts.append("down" if relay["pid"] is None else _process_on_nodes(relay))
-    held = ", ".join(map(str, relay["holds"]))
+def _weight_server_text(server: dict[str, Any]) -> str:
+    parts = [server["name"]]
+    parts.append("down" if server["pid"] is None else _process_on_nodes(server))
+    held = ", ".join(map(str, server["holds"]))
     parts.append(f"holds step {held}" if held else "holds no version")
-    parts.append(f"restarts {relay['restarts']}" if relay["restarts"] else "")
-    return "  ".join(t for t in [*parts, relay["problem"]] if t)
+    parts.append(f"restarts {server['restarts']}" if server["restarts"] else "")
+    return "  ".join(t for t in [*parts, server["problem"]] if t)
 
 
 def _line(name: str, text: Any) -> str:

@@ -80,6 +80,9 @@ DELETED = {
 }
 """This package's own keys that are gone."""
 
+RENAMED_CHOICES = {"nixl": "memory"}
+"""A former choice of a key -> its name today."""
+
 _OF_RUN = "To resume a run that began with it, only remove it"
 DELETED_PLUGINS = {
     "torchtitan_rl_ft.rollout.tasks.math:MathProblems": f"set data.path instead. {_OF_RUN}",

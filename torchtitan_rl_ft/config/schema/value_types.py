@@ -14,6 +14,7 @@ import msgspec
 
 from torchtitan_rl_ft.base.limits import TOO_DEEP, is_too_deep
 from torchtitan_rl_ft.config.errors import near_miss
+from torchtitan_rl_ft.config.schema.retired import RENAMED_CHOICES
 
 _SCALARS = {bool: "bool", int: "int", float: "float", str: "str"}
 _BASES: dict[str, Any] = {name: kind for kind, name in _SCALARS.items()}
@@ -97,6 +98,8 @@ class ValueType(msgspec.Struct, frozen=True, omit_defaults=True):
         except msgspec.ValidationError:
             raise WrongValue(f"expected {self}, got {_kind(value)} {_shown(value)}") from None
         if self.choices and isinstance(value, str) and value not in self.choices:
+            if RENAMED_CHOICES.get(value) in self.choices:
+                raise WrongValue(f"{value!r} has a new name: write {RENAMED_CHOICES[value]!r}")
             raise WrongValue(f"expected {self}, got {value!r}{near_miss(value, self.choices)}")
         if self.item is not None and isinstance(value, list):
             return [self._item(i, v) for i, v in enumerate(value)]

@@ -306,9 +306,9 @@ class RolloutSection:
     (docs/reference/sampling.md#stop-strings)."""
 
     # Weights ----------------------------------------------------------------------------
-    weight_transport: Annotated[Literal["auto", "disk", "nixl"], OPERATIONAL, MUTABLE] = "auto"
-    """How new weights reach the engines. nixl: in memory, through weight servers. disk: through
-    files. auto: nixl where it works, else disk (docs/reference/engines.md#weight-transport)."""
+    weight_transport: Annotated[Literal["auto", "disk", "memory"], OPERATIONAL, MUTABLE] = "auto"
+    """How new weights reach the engines. memory: through weight servers. disk: through files.
+    auto: memory where it works, else disk (docs/reference/engines.md#weight-transport)."""
 
     pause_mode: Annotated[
         Literal["retract", "in_place", "abort"], OPERATIONAL, if_reproducible("abort")

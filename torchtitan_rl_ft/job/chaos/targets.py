@@ -112,20 +112,20 @@ class Targets:
         """The weight server that a rank writes to: that of its node, and on one host number
         (group + rank) mod their count."""
         group, _, rank = trainer.name.removeprefix("trainer-").partition(".")
-        relays = self._relays()
+        servers = self._weight_servers()
         if trainer.node:
             nodes = self._nodes_of[f"trainer-{group}"]
             node = nodes[int(rank or 0) * len(nodes) // self._ranks_per_group]
-            name = next((n for n, relay in relays.items() if relay.get("node") == node), None)
+            name = next((n for n, server in servers.items() if server.get("node") == node), None)
         else:
-            count = sum(name.startswith("relay-") for name in {*self._spawned, *relays})
+            count = sum(name.startswith("relay-") for name in {*self._spawned, *servers})
             name = f"relay-{(int(group) + int(rank or 0)) % count}" if count else None
         if name is None or (found := self._role(name)) is None:
             return None
         return Victim(f"{SOURCE_OF}{trainer.name}", found[1], False, node=found[0])
 
-    def _relays(self) -> dict[str, Mapping[str, Any]]:
-        return {relay["name"]: relay for relay in (self._status() or {}).get("relays", [])}
+    def _weight_servers(self) -> dict[str, Mapping[str, Any]]:
+        return {server["name"]: server for server in (self._status() or {}).get("relays", [])}
 
     def _engine(self, name: str) -> tuple[Located | None, str | None]:
         """Ask serving first: it also knows the engines that it kept from earlier jobs."""
@@ -139,7 +139,7 @@ class Targets:
         found = self._living(self._spawned.get(name))
         address = self._folder.role(name)
         if found is None and name.startswith("relay-"):  # it may be kept from an earlier job
-            found = self._living(_located(self._relays().get(name, {})))
+            found = self._living(_located(self._weight_servers().get(name, {})))
         if found is None and address is not None and address.host == socket.gethostname():
             found = self._living(("", ProcessId(address.pid, address.start_time)))
         return found

@@ -297,7 +297,7 @@ async def _take(session: SessionFolder, stack: contextlib.AsyncExitStack) -> Non
 
 def server_setup(resolved: Resolved, session: SessionFolder) -> ServerSetup | None:
     """None: policies come over the file system alone."""
-    if resolved.sections.rollout.weight_transport != "nixl":
+    if resolved.sections.rollout.weight_transport != "memory":
         return None
     secret = resolved.run_folder.secret()
     return ServerSetup(

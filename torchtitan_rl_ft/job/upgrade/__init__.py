@@ -16,7 +16,7 @@ get the same result in memory, through `run_format.from_upgrade`.
     journal.py           a journal of format 2, when it is opened
     mirror.py            a mirror's manifests and claims of format 1, when they are read
     script_digests.py    the digests of a script's objects, which were of bytecode
-    events.py            events, when they are read
+    events.py            events, when they are read, and the name of the weight transport
 
 These readers serve stored runs for as long as they last:
 

@@ -28,11 +28,13 @@ from torchtitan_rl_ft.config.schema.keys import TITAN_SNAPSHOT, load_schema
 from torchtitan_rl_ft.config.sections import Sections
 from torchtitan_rl_ft.job.upgrade import allowed_stall, tables
 from torchtitan_rl_ft.job.upgrade.data_keys import explicit_keys
+from torchtitan_rl_ft.job.upgrade.events import todays_transport
 from torchtitan_rl_ft.job.upgrade.homes import homes_of
 from torchtitan_rl_ft.job.upgrade.names import translated
 
 KEPT = Origin(Source.KEPT)
 _SOURCE = "rl.data_source"
+_TRANSPORT = "rollout.weight_transport"
 
 _KEPT_BY_A_RELEASE = re.compile(
     r"chosen at the start: the (run began in a release|run keeps the loss|recipe's \[data\] is)"
@@ -87,6 +89,8 @@ def _with_todays_keys(stored: dict[str, Any], origins: dict[str, Origin]) -> Val
     had = _Stored(stored)
     found = later_keys() | {k: value(had) for k, value in tables.ADDED.items() if k not in had}
     found |= stored
+    if _TRANSPORT in found:
+        found[_TRANSPORT] = todays_transport(found[_TRANSPORT])
     is_recipe = names_recipe(had["job.config_file"])
     users = {k for k, o in origins.items() if o.is_users and not is_left_unset(o, is_recipe)}
     if allowed_stall.KEY not in stored and (allowed_s := allowed_stall.allowed_s(had, users)):

@@ -24,6 +24,12 @@ _DROP_KINDS = {
 }
 
 
+def todays_transport(name: str | None) -> str | None:
+    """Up to 0.6.0, the weight transport "memory" was "nixl": in configurations, in events, and in
+    the status of a serving role, which a kept session may still run."""
+    return "memory" if name == "nixl" else name
+
+
 def implied_fields(event: Event) -> dict[str, str]:
     """The fields that the event's cause implies. Fields in the event's data take precedence."""
     cause = event.cause or ""

@@ -233,7 +233,7 @@ class Gate:
         except msgspec.DecodeError as e:
             raise RequestError(400, f"invalid request: {e}") from e
         await self._shared.changes.wait_until(
-            lambda: bool(self._servers.holders(asked.digest)), SOURCE_WAIT_S
+            lambda: bool(self._servers.holding(asked.digest)), SOURCE_WAIT_S
         )
         sources = [server for server in self._servers.all if server.holds(asked.digest)]
         sources.sort(key=lambda server: (not server.responsive, not server.holds(asked.base)))

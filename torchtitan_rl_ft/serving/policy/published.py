@@ -243,8 +243,8 @@ class PublishedVersions:
             "all": lambda: self._shared.version > number or pool.all_current(number),
         }
         await self._shared.changes.wait_until(reached[request.wait], deadline.left_s(0))
-        holders = servers.holders(numbered.manifest_digest) if servers is not None else None
-        return Published(number, sorted(e.slot for e in pool.serving(number)), holders)
+        holding = servers.holding(numbered.manifest_digest) if servers is not None else None
+        return Published(number, sorted(e.slot for e in pool.serving(number)), holding)
 
     def _on_publish_done(self, task: asyncio.Task[NumberedVersion]) -> None:
         self._tasks.discard(task)

@@ -157,8 +157,8 @@ class Transfers:
         )
 
     def needs_detour(self) -> bool:
-        """Return whether a node with engines cannot reach the holders of a version, and so must get
-        it through a third node."""
+        """Return whether a node with engines cannot reach the servers with a version, and so must
+        get it through a third node."""
         return any(map(self._is_cut_off, self._wanted()))
 
     def _is_cut_off(self, manifest: Manifest) -> bool:

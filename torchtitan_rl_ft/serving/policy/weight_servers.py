@@ -362,7 +362,7 @@ class WeightServers:
             coming.append(transfer.manifest)
         return any(manifest.digest == digest for manifest in coming)
 
-    def holders(self, digest: str) -> list[str]:
+    def holding(self, digest: str) -> list[str]:
         """Return the names of the servers that have a complete copy of this version."""
         return [server.name for server in self.all if server.holds(digest)]
 
@@ -399,12 +399,12 @@ class WeightServers:
             {
                 **manifest.version.to_json(),
                 "nbytes": manifest.image.nbytes,
-                "relays": self.holders(manifest.digest),
+                "relays": self.holding(manifest.digest),
             }
             for manifest in reversed(self.wanted())
         ]
-        holders = [server.describe() | self._transfers.describe(server) for server in self.all]
-        return {"wanted": wanted, "holders": holders}
+        servers = [server.describe() | self._transfers.describe(server) for server in self.all]
+        return {"wanted": wanted, "holders": servers}
 
 
 async def _commit(

@@ -69,8 +69,8 @@ class LiveWeights:
 class PublishSettings:
     """The settings of a `PolicyPublisher`, which stay the same for the whole job."""
 
-    transport: Literal["auto", "disk", "nixl"]
-    """The weight transport: "nixl" for shared memory. An unresolved "auto" means "disk"."""
+    transport: Literal["auto", "disk", "memory"]
+    """The weight transport. An unresolved "auto" means "disk"."""
 
     assets: Path
     """The model folder whose config and tokenizer files go into a version on disk."""
@@ -157,7 +157,7 @@ class PolicyPublisher:
         The engines on this node then need no transfer from another node. Nothing is written if
         serving answers that the node needs no copy. This raises the same errors as `publish`.
         """
-        if self._settings.transport != "nixl":
+        if self._settings.transport != "memory":
             return
         dtype = self._dtype()
         # Cache the size, so that a later call need not read the tensors if serving wants no copy.
@@ -194,7 +194,7 @@ class PolicyPublisher:
         """Write the version, and return the keyword arguments for `Announcer.announce`."""
         dtype, tensors = self._dtype(), self._weights.tensors()
         merge = _merging(factors, dtype) if factors else None
-        write = self._upload if self._settings.transport == "nixl" else self._write_folder
+        write = self._upload if self._settings.transport == "memory" else self._write_folder
         return write(version, tensors, dtype, merge)
 
     def _store_adapter(self, version: Version, factors: Factors) -> None:

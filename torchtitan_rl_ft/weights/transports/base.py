@@ -25,7 +25,7 @@ class NumberedVersion:
     @property
     def transport(self) -> str:
         """The value of `rollout.weight_transport` that it was published with."""
-        return "disk" if self.path else "nixl"
+        return "disk" if self.path else "memory"
 
 
 class TransportFailed(Exception):

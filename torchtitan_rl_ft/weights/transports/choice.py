@@ -1,7 +1,7 @@
 """Chooses a job's transport, once and for all of its roles.
 
-"nixl" means weight servers. Only several servers with `weights.ucx_devices` use the library of that
-name, so only then are it, its ports and a trial transfer checked. A cluster never falls back to the
+"memory" means weight servers. Only several servers with `weights.ucx_devices` use NIXL, so only
+then are that library, its ports and a trial transfer checked. A cluster never falls back to the
 disk: its nodes are checked by node_check.py.
 """
 
@@ -42,7 +42,7 @@ class TransportUnavailable(Exception):
 
 @dataclass(frozen=True)
 class TransportChoice:
-    transport: Literal["disk", "nixl"]
+    transport: Literal["disk", "memory"]
     reason: str
     warning: str | None = None
 
@@ -51,7 +51,7 @@ def choose(
     resolved: Resolved, tried: Probe | None = None, parameters: int | None = None
 ) -> TransportChoice:
     """`tried` is the result of a trial transfer, if one was made already. `parameters` is the size
-    of a model whose weights are not here yet. Raises TransportUnavailable if "nixl" is configured
+    of a model whose weights are not here yet. Raises TransportUnavailable if "memory" is configured
     and cannot be used."""
     rollout, weights = resolved.sections.rollout, resolved.sections.weights
     if rollout.weight_transport == "disk":
@@ -60,7 +60,7 @@ def choose(
         return TransportChoice("disk", "no policy is transferred in this mode")
     if plan.on_cluster:
         how = "over UCX" if weights.uses_nixl else "as patches over TCP"
-        return TransportChoice("nixl", f"{how} between the nodes")
+        return TransportChoice("memory", f"{how} between the nodes")
     shortage = None
     if rollout.external_urls:
         problem = "engines of rollout.external_urls load from a shared file system only"
@@ -72,8 +72,10 @@ def choose(
     if problem is None and needs_nixl:
         problem = port_problem(weights) or (tried or probe(weights)).problem
     if problem is None:
-        return TransportChoice("nixl", "NIXL works here" if needs_nixl else "through shared memory")
-    if rollout.weight_transport == "nixl":
+        return TransportChoice(
+            "memory", "NIXL works here" if needs_nixl else "through shared memory"
+        )
+    if rollout.weight_transport == "memory":
         raise TransportUnavailable(problem)
     if rollout.join_address:
         needs = "rollout.join_address needs weight servers, but"
@@ -118,7 +120,7 @@ def small_memory_warning(resolved: Resolved, parameters: int) -> str | None:
     if plan.on_cluster or not plan.publishes_to_memory:
         return None
     problem = memory_problem(folder) or _shortage(resolved, parameters, disk_usage(folder).total)
-    if problem and (rollout.weight_transport == "nixl" or rollout.join_address):
+    if problem and (rollout.weight_transport == "memory" or rollout.join_address):
         return f"SHARED MEMORY IS TOO SMALL, so the job will not start. {problem}"
     return problem and f"{TOO_SMALL}. {problem}"
 

@@ -22,7 +22,7 @@ def transport(job: CheckedJob) -> Iterator[str]:
     if job.plan.on_cluster:
         yield from _on_cluster(job)
         return
-    if rollout.weight_transport != "nixl":
+    if rollout.weight_transport != "memory":
         return
     weights = job.resolved.sections.weights
     needs_nixl = weights.holders > 1 and weights.uses_nixl
@@ -67,7 +67,7 @@ def holders(job: CheckedJob) -> Iterator[str]:
     yield from job.positive("weights", "holders", "piece_mb", "stall_timeout_s", "fetch_timeout_s")
     if section.stall_timeout_s >= section.fetch_timeout_s > 0:
         yield job.broken(
-            "stall_timeout_s must be below fetch_timeout_s, or no other holder is tried in time",
+            "stall_timeout_s must be below fetch_timeout_s, or no other server is tried in time",
             "weights.stall_timeout_s",
             "weights.fetch_timeout_s",
         )
