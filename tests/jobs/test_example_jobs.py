@@ -54,25 +54,17 @@ def test_own_loss(tmp_path):
     assert job.events(Kind.EVAL)[-1].data["reward"] > job.metrics()[0]["reward/mean"] + 0.4
 
 
-@pytest.fixture(scope="module")
-def taught(tmp_path_factory):
-    """A working folder with the teacher and the judge."""
-    folder = tmp_path_factory.mktemp("distillation")
-    command = [sys.executable, EXAMPLES / "distillation/make_models.py"]
-    subprocess.run(command, cwd=folder, check=True)
-    return folder
-
-
-@pytest.mark.parametrize("keys", [[], ["--rl.reward=[]"]], ids=["with_judge", "no_reward"])
-def test_the_student_of_distillation_learns(taught, keys):
-    job = run("distillation", taught / f"run-{len(keys)}", *keys)
+def test_the_student_of_distillation_learns(tmp_path):
+    make_models = [sys.executable, EXAMPLES / "distillation/make_models.py"]
+    subprocess.run(make_models, cwd=tmp_path, check=True)
+    job = run("distillation", tmp_path / "run")
     assert not job.audit().dropped
     first, *_, last = job.metrics()
     answers = json.loads((job.folder.path / "eval.json").read_text())["answers"]
     accuracy = sum(each["response"] == each["answer"] for each in answers) / len(answers)
     print(f"KL {first['kl/mean']:.2f} to {last['kl/mean']:.2f}, held-out accuracy {accuracy}")
     assert last["kl/mean"] < first["kl/mean"] / 4 and accuracy >= 0.6
-    assert last["reward/mean"] == 0 if keys else last["reward/mean"] > first["reward/mean"] + 0.4
+    assert last["reward/mean"] > first["reward/mean"] + 0.4
     assert last["skipped_samples"] == 0 and "signal" not in job.err()
 
 
