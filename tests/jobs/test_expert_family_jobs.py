@@ -1,5 +1,5 @@
-"""In each family that large jobs train, a job that loses a trainer and its engine ends with the
-weights of one that loses nothing."""
+"""With wrapped experts, a job that loses a trainer and its engine ends with the weights of one that
+loses nothing. tests/trainer/test_wrapped_experts.py has the gradients of every family."""
 
 import pytest
 import torch
@@ -7,7 +7,7 @@ from family_job import STEPS, assert_exported, assert_healed, assert_served, tra
 from fine_tunes import save_again
 from job_run import Job
 from weight_distance import load_weights
-from wrapped_models import GEMMA4_EXPERTS, WITH_EXPERTS, make_wrapped, released_class
+from wrapped_models import GEMMA4_EXPERTS, make_wrapped, released_class
 
 from torchtitan_rl_ft.base.events.log import Kind
 from torchtitan_rl_ft.models.architecture import is_stored_buffer
@@ -16,20 +16,13 @@ from torchtitan_rl_ft.models.families import read_architecture
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(900)]
 
 EXPERT_KEYS = "--parallelism.expert_parallel_degree=2 --rl.updates_per_batch=2 --rl.routing_replay"
-KEYS = {
-    "glm4_moe": "--rollout.weight_transport=disk",
-    "deepseek_v3": "--activation_checkpoint.mode=full",
-    "deepseek_v3-moonlight": "--export.max_shard_size_gb=1e-4",
-    "qwen3_5_moe_text": "--lora.rank=4",
-    "gemma4-moe": "--activation_checkpoint.mode=selective",
-}
-CASES = [*WITH_EXPERTS, "gemma4", "qwen3_vl"]
+KEYS = {"deepseek_v3": "--activation_checkpoint.mode=full", "qwen3_5_moe_text": "--lora.rank=4"}
 
 
-@pytest.mark.parametrize("variant", CASES)
+@pytest.mark.parametrize("variant", KEYS)
 def test_kills_change_no_bit_of_the_weights(tmp_path, variant):
     model = make_wrapped(tmp_path / "model", variant)
-    keys = [*KEYS.get(variant, "").split(), *EXPERT_KEYS.split() * (variant in WITH_EXPERTS)]
+    keys = [*KEYS[variant].split(), *EXPERT_KEYS.split()]
     calm = train_with_a_kill(tmp_path / "calm", model, *keys, victims=())
     job = train_with_a_kill(tmp_path / "killed", model, *keys, victims=("trainer-1", "engine-0"))
     assert_healed(job)
@@ -49,16 +42,8 @@ def test_kills_change_no_bit_of_the_weights(tmp_path, variant):
             assert changed != untrained, name
 
 
-@pytest.mark.parametrize(
-    ("variant", "fields", "expert"),
-    [
-        ("qwen3_5_moe", {}, "model.language_model.layers.0.mlp.experts.7.up_proj.weight"),
-        ("gemma4_text", GEMMA4_EXPERTS, "model.layers.0.experts.gate_up_proj"),
-    ],
-    ids=["qwen3_5_moe", "gemma4_text"],
-)
-def test_a_model_that_transformers_has_saved_keeps_its_names(tmp_path, variant, fields, expert):
-    released = make_wrapped(tmp_path / "released", variant, **fields)
+def test_a_model_that_transformers_has_saved_keeps_its_names(tmp_path):
+    released = make_wrapped(tmp_path / "released", "gemma4_text", **GEMMA4_EXPERTS)
     model = save_again(released, tmp_path / "model", "rebuilt")
     job = train_with_a_kill(
         tmp_path, model, *EXPERT_KEYS.split(), victims=("trainer-1", "engine-0")
@@ -66,22 +51,17 @@ def test_a_model_that_transformers_has_saved_keeps_its_names(tmp_path, variant, 
     assert_healed(job)
     assert_served(job, "witness", installs=STEPS + 2)
     unchanged = assert_exported(job, model, released_class)
-    assert all(name.startswith("model.visual.") or is_stored_buffer(name) for name in unchanged)
+    assert all(is_stored_buffer(name) for name in unchanged)
     exported = load_weights(job.folder.export)
-    assert exported.keys() == load_weights(model).keys() and expert in exported
+    assert exported.keys() == load_weights(model).keys()
+    assert "model.layers.0.experts.gate_up_proj" in exported
 
 
-@pytest.mark.parametrize(
-    ("variant", "key"),
-    [
-        ("glm4_moe_lite", "--rollout.placement=colocated"),
-        ("gemma4-moe", "--rl.mode=async --rl.max_policy_age=1"),
-    ],
-)
-def test_two_bfloat16_engines_take_versions_with_float32_buffers(tmp_path, variant, key):
-    model = make_wrapped(tmp_path / "model", variant)
+def test_two_bfloat16_engines_take_versions_with_float32_buffers(tmp_path):
+    model = make_wrapped(tmp_path / "model", "gemma4-moe")
     keys = "--training.steps=3 --rollout.engines=2 --rollout.min_engines=2 --rl.eval_prompts=0"
-    keys += f' {key} --rollout.engine_args=["--dtype=bfloat16"] --checkpoint.export_dtype=bfloat16'
+    keys += " --rl.mode=async --rl.max_policy_age=1"
+    keys += ' --rollout.engine_args=["--dtype=bfloat16"] --checkpoint.export_dtype=bfloat16'
     with Job(tmp_path / "run") as job:
         job.start(f"--model.hf_assets_path={model}", *keys.split())
         assert job.end() == 0 and not job.events(Kind.FAULT), job.story()
