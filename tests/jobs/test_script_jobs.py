@@ -12,7 +12,7 @@ from job_run import COMMAND, SUPERVISOR, Job
 from torchtitan_rl_ft.base.host.process import descendants
 from torchtitan_rl_ft.base.run_folder import ProcessId, RunFolder
 from torchtitan_rl_ft.task.environments import names
-from torchtitan_rl_ft.task.plugins.forks.server import TITLE
+from torchtitan_rl_ft.task.plugins.forks.script import TITLE
 
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(600)]
 

@@ -12,7 +12,8 @@ from waiting import wait_for
 
 from torchtitan_rl_ft.base.host import process
 from torchtitan_rl_ft.base.run_folder import ProcessId
-from torchtitan_rl_ft.task.plugins.forks import server
+from torchtitan_rl_ft.task.plugins.forks import client
+from torchtitan_rl_ft.task.plugins.forks.script import TITLE
 
 pytestmark = [pytest.mark.extended, pytest.mark.cold, pytest.mark.timeout(180)]
 
@@ -465,9 +466,9 @@ def stuck(project):
 @pytest.mark.parametrize("signum", [signal.SIGKILL, signal.SIGINT])
 def test_no_process_outlives_the_script(stuck, signum):
     script, *started = stuck
-    assert process.command_line(started[0].pid).strip() == server.TITLE
+    assert process.command_line(started[0].pid).strip() == TITLE
     variables = process.proc_file(started[1].pid, "environ").decode().split("\0")
-    folder = dict(each.split("=", 1) for each in variables if each)[server.client.SERVER_ENV]
+    folder = dict(each.split("=", 1) for each in variables if each)[client.SERVER_ENV]
     assert os.stat(folder).st_mode & 0o077 == 0
     script.send_signal(signum)
     wait_for(lambda: not any(each.alive() for each in started), "their end", 60)

@@ -27,7 +27,7 @@ from torchtitan_rl_ft.base.host import hangup
 from torchtitan_rl_ft.base.host.caller import ENDED_SIGNAL, JobState
 from torchtitan_rl_ft.base.run_folder import CALLER_ENV, CALLER_ID_ENV
 from torchtitan_rl_ft.task.plugins.forks.client import SERVER_ENV
-from torchtitan_rl_ft.task.plugins.forks.server import ForkServer
+from torchtitan_rl_ft.task.plugins.forks.script import ForkServer
 from torchtitan_rl_ft.task.plugins.objects import SCRIPT_ENV
 from torchtitan_rl_ft.task.rewards.in_script.host import RewardHost
 from torchtitan_rl_ft.task.rewards.in_script.pool import HOST_ENV

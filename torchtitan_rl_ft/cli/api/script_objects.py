@@ -30,7 +30,7 @@ from torchtitan_rl_ft.config.schema.value_types import WrongValue
 from torchtitan_rl_ft.config.sections.environment import EnvironmentSection
 from torchtitan_rl_ft.job import user_code
 from torchtitan_rl_ft.task.plugins import loading
-from torchtitan_rl_ft.task.plugins.forks.server import ForkServer, ScriptFork
+from torchtitan_rl_ft.task.plugins.forks.script import ForkServer, ScriptFork
 from torchtitan_rl_ft.task.plugins.objects import INDEX, REMEDY, Script
 from torchtitan_rl_ft.task.plugins.sources import is_users
 from torchtitan_rl_ft.task.rewards.conventions import uses_environments

@@ -1,4 +1,4 @@
-"""Starts the template in any interpreter: `python boot.py DESCRIPTOR RUN_FOLDER`.
+"""Starts the template in any interpreter: `python boot.py RUN_FOLDER`.
 
 It imports this package by its path, so that the packages beside it stay invisible.
 """
@@ -21,9 +21,8 @@ def main() -> None:
     spec.loader.exec_module(sys.modules[spec.name])
     from torchtitan_rl_ft.task.environments import template
 
-    control = int(sys.argv[1])
     del sys.argv[1:]  # the user's file may parse them
-    template.serve(control)
+    template.serve()
 
 
 if __name__ == "__main__":

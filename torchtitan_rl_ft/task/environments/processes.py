@@ -24,7 +24,7 @@ from torchtitan_rl_ft.base.run_folder import ProcessId
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.task.environments import boot, template
 from torchtitan_rl_ft.task.environments.hosting import Answer, Setup
-from torchtitan_rl_ft.task.plugins.forks import client
+from torchtitan_rl_ft.task.plugins.forks import client, server
 from torchtitan_rl_ft.task.plugins.stacks import DUMP_SIGNAL
 from torchtitan_rl_ft.task.plugins.workers.channel import Channel, WorkerTimeout
 from torchtitan_rl_ft.task.plugins.workers.process import (
@@ -41,7 +41,7 @@ logger = logging.getLogger(__name__)
 FORK_TIMEOUT_S = 30.0
 LARGE_IMPORT_BYTES = 200 << 20
 
-_Running = tuple[asyncio.subprocess.Process | client.Fork, socket.socket]
+_Running = tuple[client.Child, socket.socket]
 
 
 async def call(
@@ -63,7 +63,7 @@ class Template:
     ) -> None:
         """`timeout_s` limits the import. Raises ConfigError."""
         self._python, self._env = _interpreter(python)
-        self._is_fork = client.has_server() and not python
+        self._needs_script = not python
         self._run, self._setup, self._timeout_s = run, setup, timeout_s
         self._warn = functools.lru_cache(warn)  # all workers send the same warnings
         self._running: _Running | None = None
@@ -113,7 +113,7 @@ class Template:
         try:
             if self._shares_import and self._loaded != asdict(self._setup):
                 await self._load()
-            kind = template.DETACH if detach else template.FORK
+            kind = server.DETACH if detach else server.FORK
             with contextlib.ExitStack() as stack:
                 channel = stack.enter_context(contextlib.closing(await self._request(kind)))
                 greeting = await channel.ask(None, FORK_TIMEOUT_S)
@@ -136,7 +136,7 @@ class Template:
 
     async def _load(self) -> None:
         setup = asdict(self._setup)
-        with contextlib.closing(await self._request(template.LOAD)) as channel:
+        with contextlib.closing(await self._request(server.LOAD)) as channel:
             request = {"method": "load", "arguments": setup}
             answer = accepted(await channel.ask(request, self._timeout_s))
         self._loaded = setup
@@ -155,30 +155,22 @@ class Template:
         with ours, theirs:
             if dead := next((worker for worker in self._children if worker.ended), None):
                 self._children.remove(dead)
-            request = template.REQUEST.pack(kind, dead.id.pid if dead else 0)
-            socket.send_fds(self._running[1], [request], [theirs.fileno()])
+            server.send(self._running[1], kind, [theirs.fileno()], dead.id.pid if dead else 0)
             return await Channel.open(ours, self._warn)
 
     async def _start(self) -> _Running:
         ours, theirs = socket.socketpair()
         ours.setblocking(False)
+        command = [self._python, "-u", boot.__file__, str(self._run)]
+        program = client.Program(command, f"{template.__name__}:serve", {}, self._env)
         with theirs:
-            command = [self._python, "-u", boot.__file__, str(theirs.fileno()), str(self._run)]
-            if self._is_fork:
-                program = client.Program(f"{template.__name__}:serve", {}, command, self._env)
-                try:
-                    return await client.start(program, theirs.fileno()), ours
-                except BaseException:
-                    ours.close()
-                    raise
-            child = await asyncio.create_subprocess_exec(
-                *process.bound_to_parent(command),
-                stdin=asyncio.subprocess.DEVNULL,
-                stdout=2,
-                env=self._env,
-                pass_fds=[theirs.fileno()],
-                start_new_session=True,
-            )
+            try:
+                child = await client.start(
+                    program, theirs.fileno(), needs_script=self._needs_script
+                )
+            except BaseException:
+                ours.close()
+                raise
         return child, ours
 
 

@@ -3,7 +3,6 @@ given the reward, and otherwise a new interpreter."""
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import json
 import os
@@ -11,7 +10,6 @@ import socket
 import sys
 from typing import Any
 
-from torchtitan_rl_ft.base.host.process import bound_to_parent
 from torchtitan_rl_ft.config.derived.plugin_spec import PluginSpec
 from torchtitan_rl_ft.task.plugins.forks import client
 from torchtitan_rl_ft.task.plugins.loading import is_built_in
@@ -29,23 +27,17 @@ def has_users_rewards(setup: dict[str, Any]) -> bool:
 
 async def spawn(setup: dict[str, Any], cleanup: Cleanup) -> Worker:
     """Start a worker that calls `worker.serve(**setup)`. Raises WorkerDied, OSError."""
+    setup = setup | {"cleanup_s": cleanup.limit_s}
+    command = [sys.executable, "-P", "-m", WORKER, json.dumps(setup)]
+    env = {**os.environ, "OMP_NUM_THREADS": "1"}
+    program = client.Program(command, f"{WORKER}:main", setup, env)
     ours, theirs = socket.socketpair()
     with ours, theirs, contextlib.ExitStack() as stack:
         channel = stack.enter_context(contextlib.closing(await Channel.open(ours)))
-        child = await _start(setup | {"cleanup_s": cleanup.limit_s}, theirs.fileno())
+        child = await client.start(program, theirs.fileno(), needs_script=has_users_rewards(setup))
         try:
             worker = Worker(channel, child.pid, cleanup, child)
         except ProcessLookupError as e:
             raise died(await child.wait()) from e
         stack.pop_all()
     return worker
-
-
-async def _start(setup: dict[str, Any], channel: int) -> asyncio.subprocess.Process | client.Fork:
-    command = [sys.executable, "-P", "-m", WORKER, json.dumps(setup)]
-    env = {**os.environ, "OMP_NUM_THREADS": "1"}
-    if client.has_server() and has_users_rewards(setup):
-        return await client.start(client.Program(f"{WORKER}:in_fork", setup, command, env), channel)
-    return await asyncio.create_subprocess_exec(
-        *bound_to_parent(command), stdin=channel, stdout=channel, env=env, start_new_session=True
-    )

@@ -29,7 +29,7 @@ from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.task.plugins import loading
 from torchtitan_rl_ft.task.plugins.awaiting import awaited, event_loop
 from torchtitan_rl_ft.task.plugins.failures import always_waits, failure
-from torchtitan_rl_ft.task.plugins.forks import missing
+from torchtitan_rl_ft.task.plugins.forks import descriptors, missing
 from torchtitan_rl_ft.task.plugins.load_errors import naming, plugins_of
 from torchtitan_rl_ft.task.plugins.parameters import asked_for
 from torchtitan_rl_ft.task.plugins.protocols import PluginContext, Prompt, Response
@@ -278,18 +278,13 @@ def refusal(error: ConfigError) -> dict[str, Any]:
 
 
 def serve(cleanup_s: float = 0.0, **setup: Any) -> None:
-    """Load `Functions(**setup)`, and answer requests from stdin on stdout until the pool hangs up.
+    """Load `Functions(**setup)`, and answer requests on the standard input until the pool hangs up.
 
     An `async` call may go on in the background, and is then answered when it ends. The calls get
     `cleanup_s` to clean up when the worker ends. With 0, a signal kills it.
     """
-    # The user's code and its subprocesses must neither read requests nor print into the answers. So
-    # the channel to the pool gets copies of stdin and stdout. The original stdin then reads
-    # /dev/null, and the original stdout writes to stderr.
-    requests = os.dup(0)
-    calls = OverlappingCalls(requests, os.dup(1))
-    os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
-    os.dup2(2, 1)
+    requests = descriptors.take_stdin()
+    calls = OverlappingCalls(requests, requests)
     try:
         functions = Functions(**setup)
     except ConfigError as e:
@@ -314,7 +309,7 @@ def serve(cleanup_s: float = 0.0, **setup: Any) -> None:
     ending.run(lambda: calls.channel.serve(functions.greeting, answer), functions.close)
 
 
-def main(setup: dict[str, Any]) -> None:
+def main(**setup: Any) -> None:
     """Run a worker. `setup` has the arguments of `Functions`."""
     hangup.unblock_for_users_code()
     log_stack_on_signals()
@@ -322,13 +317,5 @@ def main(setup: dict[str, Any]) -> None:
         serve(**setup)
 
 
-def in_fork(channel: int, **setup: Any) -> None:
-    """Run a worker in a fork of the job's script."""
-    os.dup2(channel, 0)
-    os.dup2(channel, 1)
-    os.close(channel)
-    main(setup)
-
-
 if __name__ == "__main__":
-    main(json.loads(sys.argv.pop()))
+    main(**json.loads(sys.argv.pop()))

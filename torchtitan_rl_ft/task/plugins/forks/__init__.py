@@ -5,8 +5,9 @@ run there too if their calls may overlap.
        |                  ^                     ^
        +--> supervisor --> rollout (client.py) -+
 
-server.py       never runs the user's code, so each of its forks begins with the same state
-client.py       asks the server for a fork, from any process of the job
+server.py       the requests and the fork, which an environment's template shares
+script.py       never runs the user's code, so each of its forks begins with the same state
+client.py       asks it for a fork, or starts a new interpreter in a job without a script
 inheritance.py  decides what a fork keeps of the script, and what it replaces
 descriptors.py  does that for open files, sockets and pipes
 stand_ins.py    does that for threads, children, queues and file objects

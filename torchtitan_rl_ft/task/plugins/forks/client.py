@@ -1,4 +1,4 @@
-"""Asks the fork server of the job's script for a fork."""
+"""Starts a process for the user's code: a fork of the job's script, or a new interpreter."""
 
 from __future__ import annotations
 
@@ -15,8 +15,9 @@ from typing import Any
 
 from torchtitan_rl_ft.base.concurrency.tasks import in_background
 from torchtitan_rl_ft.base.exit_codes import Transient
-from torchtitan_rl_ft.base.host import process
+from torchtitan_rl_ft.base.host import process, syscalls
 from torchtitan_rl_ft.base.run_folder import ProcessId
+from torchtitan_rl_ft.task.plugins.forks import server
 from torchtitan_rl_ft.task.plugins.time_limit import call_limit
 from torchtitan_rl_ft.task.plugins.workers.process import WorkerDied
 
@@ -27,18 +28,20 @@ a new interpreter would lack the script's state."""
 SOCKET = "forks.socket"
 FORK_TIMEOUT_S = 60.0
 
-_running = Counter[tuple[str, ...]]()  # by title
+_running = Counter[tuple[str, ...]]()  # by command
 
 
 @dataclass
 class Program:
+    """What a process runs. It finds its channel, a socket, as its standard input."""
+
+    command: list[str]
+    """Starts it in a new interpreter. `ps` shows this for a fork too."""
+
     function: str
-    """As `module:name`. It gets the descriptor of its channel, and `arguments`."""
+    """What a fork calls instead, as `module:name`."""
 
     arguments: dict[str, Any]
-    title: list[str]
-    """The command line that `ps` shows."""
-
     env: dict[str, str]
     folder: str = field(default_factory=os.getcwd)
     has_twin: bool = False
@@ -49,12 +52,16 @@ class Fork:
     """Like `asyncio.subprocess.Process`. It leads a Unix session, and dies with this process."""
 
     def __init__(
-        self, pid: int, title: list[str], reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+        self,
+        pid: int,
+        command: list[str],
+        reader: asyncio.StreamReader,
+        writer: asyncio.StreamWriter,
     ) -> None:
         self.pid = pid
         self.returncode: int | None = None
         """None while it runs, and if the server has died."""
-        self._exit = in_background(self._until_exit(tuple(title), reader, writer))
+        self._exit = in_background(self._until_exit(tuple(command), reader, writer))
 
     async def wait(self) -> int | None:
         await asyncio.shield(self._exit)
@@ -66,14 +73,17 @@ class Fork:
                 process.kill(ProcessId.of(self.pid), Signals(signum))
 
     async def _until_exit(
-        self, title: tuple[str, ...], reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+        self, command: tuple[str, ...], reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
         try:
             with contextlib.suppress(ConnectionError, ValueError):
                 self.returncode = int(await reader.readline())
         finally:
-            _running[title] -= 1
+            _running[command] -= 1
             writer.close()
+
+
+Child = asyncio.subprocess.Process | Fork
 
 
 def has_server() -> bool:
@@ -89,29 +99,47 @@ def advice_on_timeouts() -> str:
     return advice if has_server() else ""
 
 
-async def start(program: Program, channel: int) -> Fork:
-    """The fork writes its output to this process's stderr. Raises WorkerDied."""
-    title = tuple(program.title)
-    program.has_twin = _running[title] > 0
+async def start(program: Program, channel: int, *, needs_script: bool) -> Child:
+    """Start a process that leads a Unix session, and writes its output to this process's stderr.
+
+    With `needs_script`, it is a fork of the job's script, if there is one. Raises WorkerDied,
+    OSError.
+    """
+    if needs_script and has_server():
+        return await _fork(program, channel)
+    return await asyncio.create_subprocess_exec(
+        *process.bound_to_parent(program.command),
+        stdin=channel,
+        stdout=2,
+        env=program.env,
+        start_new_session=True,
+    )
+
+
+async def _fork(program: Program, channel: int) -> Fork:
+    command = tuple(program.command)
+    program.has_twin = _running[command] > 0
     with contextlib.ExitStack() as undo:
-        _running[title] += 1
-        undo.callback(_running.subtract, [title])
+        _running[command] += 1
+        undo.callback(_running.subtract, [command])
         connection = undo.enter_context(socket.socket(socket.AF_UNIX))
         try:
             connection.setblocking(False)
-            with address(os.environ[SERVER_ENV]) as path:
-                connection.connect(path)
-            socket.send_fds(connection, [b"f"], [channel, 2])
+            with open(syscalls.memfd_create("program"), "w+") as file:
+                json.dump(asdict(program), file)
+                file.seek(0)
+                with address(os.environ[SERVER_ENV]) as path:
+                    connection.connect(path)
+                server.send(connection, server.FORK, [channel, 2, file.fileno()])
             reader, writer = await asyncio.open_connection(sock=connection)
             undo.callback(writer.close)
-            writer.write(json.dumps(asdict(program)).encode() + b"\n")
             async with call_limit(FORK_TIMEOUT_S):
                 pid = int(await reader.readline())
         except (OSError, ValueError) as e:
             problem = f"the script's fork server does not answer ({type(e).__name__}: {e})"
             raise WorkerDied(Transient(f"{problem}. Run the script again")) from e
         undo.pop_all()
-    return Fork(pid, program.title, reader, writer)
+    return Fork(pid, program.command, reader, writer)
 
 
 @contextlib.contextmanager

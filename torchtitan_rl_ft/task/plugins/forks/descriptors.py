@@ -36,6 +36,15 @@ def replace(fds: Collection[int], source: int) -> None:
         os.dup2(source, fd, os.get_inheritable(fd))
 
 
+def take_stdin() -> int:
+    """Return a copy of the standard input, which then reads /dev/null. A worker's channel arrives
+    there, and neither the user's code nor its subprocesses may read from it."""
+    copy = os.dup(0)
+    with open(os.devnull, "rb") as nothing:
+        replace([0], nothing.fileno())
+    return copy
+
+
 def cut(fds: Collection[int]) -> tuple[os.stat_result, socket.socket]:
     """Make `fds` a connection that the other side has ended, so that clients open a new one.
 

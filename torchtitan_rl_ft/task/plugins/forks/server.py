@@ -1,255 +1,107 @@
-"""The fork of the script from which the job's workers are forked.
+"""Forks a process that holds the user's code, on request.
 
-Each connection to its socket stands for one fork:
+Two kinds of process serve these requests: the fork of the job's script (script.py), and an
+environment's template. A request is a `HEADER` with descriptors. The first of them is the new
+process's channel to its pool.
 
-    client -> fork     one byte with two descriptors: the fork's channel and its log
-    client -> fork     one line: a `client.Program` as JSON
-    server -> client   one line with the fork's pid, and at its end one with its return code
-
-The server ends a fork whose client has hung up, and all its descendants when the job has ended. It
-outlives a killed script for as long as the job does, which may still be saving.
+An environment's interpreter imports this module, so it must work on Python 3.10 without libraries.
 """
 
 from __future__ import annotations
 
+import atexit
 import contextlib
-import functools
-import json
 import os
-import pkgutil
-import random
-import select
-import signal
 import socket
-import time
+import struct
 import traceback
-import warnings
-from collections.abc import Callable
-from typing import NoReturn
+from collections.abc import Callable, Sequence
+from typing import NamedTuple, NoReturn
 
-from torchtitan_rl_ft.base.host import open_files, process, syscalls
-from torchtitan_rl_ft.base.host.forking.proc_files import show_as
-from torchtitan_rl_ft.base.host.forking.server import reseed
-from torchtitan_rl_ft.base.host.parent_bound import die_with
-from torchtitan_rl_ft.base.run_folder import ProcessId
-from torchtitan_rl_ft.task.plugins import objects
-from torchtitan_rl_ft.task.plugins.forks import client, descriptors
-from torchtitan_rl_ft.task.plugins.forks.inheritance import Inheritance
-from torchtitan_rl_ft.task.plugins.workers import finding
-from torchtitan_rl_ft.task.plugins.workers.ending import END_SIGNAL
+from torchtitan_rl_ft.task.plugins.forks import descriptors, inheritance
 
-TITLE = "torchtitan: fork server"
-REAP_EVERY_MS = 1000
-EXIT_WAIT_S = 10.0
+FORK = b"f"
+
+DETACH = b"d"
+"""Forks twice. The supervisor adopts that worker, and so does not kill it with rollout."""
+
+LOAD = b"l"
+"""Makes a template import the user's code itself, instead of forking."""
+
+HEADER = struct.Struct("ci")
+"""One of these kinds, and the pid of a fork to reap, or 0. A template's dead worker stays a zombie
+until the pool has read its exit code."""
+
+_MAX_DESCRIPTORS = 3
 
 
-class ScriptFork:
-    """A fork of this process that calls `main`, and that the terminal's signals do not reach."""
-
-    def __init__(self, main: Callable[[Inheritance], None], own: list[int]) -> None:
-        """`own` are the descriptors that it needs. Raises OSError."""
-        inheritance = Inheritance()
-        mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
-        try:
-            with warnings.catch_warnings():
-                warnings.filterwarnings("ignore", ".*multi-threaded")
-                self.pid = os.fork()
-            if self.pid == 0:
-
-                def run() -> None:
-                    os.setsid()
-                    inheritance.leave_script(own)
-                    main(inheritance)
-
-                _exit_after(run)
-            self.fd = syscalls.pidfd_open(self.pid)
-            """Readable once it has ended."""
-        finally:
-            signal.pthread_sigmask(signal.SIG_SETMASK, mask)
-
-    def has_ended(self, timeout_s: float | None = 0.0) -> bool:
-        poll = select.poll()
-        poll.register(self.fd, select.POLLIN)
-        return bool(poll.poll(None if timeout_s is None else 1000 * timeout_s))
-
-    def has_failed(self) -> bool:
-        with contextlib.suppress(ChildProcessError):  # the script ignores SIGCHLD
-            ended = os.waitid(os.P_PID, self.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT)
-            return bool(ended and ended.si_status)
-        return False
+class Request(NamedTuple):
+    kind: bytes
+    fds: list[int]
 
     def close(self) -> None:
-        """Kill it unless it has ended."""
-        if not self.has_ended():
-            os.kill(self.pid, signal.SIGKILL)
-        os.close(self.fd)
-        with contextlib.suppress(ChildProcessError):
-            os.waitpid(self.pid, 0)
-
-
-class ForkServer:
-    """The script's handle. The server listens in the private `folder`, and its forks find the
-    script's objects in `script`. Raises OSError."""
-
-    def __init__(self, folder: str, script: objects.Script) -> None:
-        self.folder = folder
-        self._control, theirs = socket.socketpair()
-        self._control.setblocking(True)  # the script may have set a default timeout
-        with theirs, socket.socket(socket.AF_UNIX) as listener:
-            with client.address(folder) as address:
-                listener.bind(address)
-            listener.listen(socket.SOMAXCONN)
-            main = functools.partial(_serve, script, theirs, listener)
-            self.fork = ScriptFork(main, [theirs.fileno(), listener.fileno()])
-        try:
-            self._control.recv(1)  # until then, it shares the positions of our files
-        except BaseException:
-            self.close()
-            raise
-
-    def end_with(self, job: int) -> None:
-        """Tell it the pid of the job's process."""
-        fd = syscalls.pidfd_open(job)
-        with contextlib.suppress(ConnectionError):  # the caller sees that it has ended
-            socket.send_fds(self._control, [b"j"], [fd])
-        os.close(fd)
-
-    def close(self) -> None:
-        """Call this when the job has ended, or will not start."""
-        self._control.close()
-        try:
-            self.fork.has_ended(EXIT_WAIT_S)
-        finally:
-            self.fork.close()
-
-
-def _serve(
-    script: objects.Script,
-    control: socket.socket,
-    listener: socket.socket,
-    inheritance: Inheritance,
-) -> None:
-    objects.forked = script
-    show_as([TITLE], os.environ)
-    open_files.raise_limit()
-    process.adopt_orphans()
-    with control:
-        control.setblocking(True)
-        control.sendall(b"r")
-        job = socket.recv_fds(control, 1, 1)[1]
-    try:
-        if job:
-            _Forks(listener, job[0], inheritance).serve()
-    finally:
-        _let_workers_end()
-        _kill(process.descendants())
-        with contextlib.suppress(ChildProcessError):
-            while True:
-                os.wait()
-
-
-class _Forks:
-    def __init__(self, listener: socket.socket, job: int, inheritance: Inheritance) -> None:
-        self._listener, self._job, self._inheritance = listener, job, inheritance
-        self._running: dict[int, tuple[socket.socket, int]] = {}  # connection and pidfd, by pid
-        self._poll = select.poll()
-        self._poll.register(listener, select.POLLIN)
-        self._poll.register(job, select.POLLIN)
-
-    def serve(self) -> None:
-        """Returns when the job has ended."""
-        while self._job not in (ready := dict(self._poll.poll(REAP_EVERY_MS))):
-            for pid, (connection, _) in self._running.items():
-                if connection.fileno() in ready:
-                    self._poll.unregister(connection)
-                    _end(ProcessId.of(pid))
-            self._reap()
-            if self._listener.fileno() in ready:
-                with contextlib.suppress(OSError):  # the client tries again
-                    self._fork()
-
-    def _reap(self) -> None:
-        with contextlib.suppress(ChildProcessError):
-            while (ended := os.waitpid(-1, os.WNOHANG))[0]:
-                if ended[0] in self._running:  # or else an orphan
-                    connection, fd = self._running.pop(ended[0])
-                    _send(connection, os.waitstatus_to_exitcode(ended[1]))
-                    for each in (connection, fd):
-                        with contextlib.suppress(KeyError):
-                            self._poll.unregister(each)
-                    connection.close()
-                    os.close(fd)
-
-    def _fork(self) -> None:
-        server, (connection, _) = os.getpid(), self._listener.accept()
-        connection.setblocking(True)
-        if (pid := os.fork()) == 0:
-            _exit_after(functools.partial(self._become_program, server, connection))
-        self._running[pid] = connection, (fd := syscalls.pidfd_open(pid))
-        self._poll.register(connection, select.POLLRDHUP)
-        self._poll.register(fd, select.POLLIN)
-        _send(connection, pid)
-
-    def _become_program(self, server: int, connection: socket.socket) -> None:
-        die_with(server)
-        os.setsid()
-        self._listener.close()
-        os.close(self._job)
-        for other, fd in self._running.values():
-            other.close()
+        for fd in self.fds:
             os.close(fd)
-        with connection, connection.makefile("rb") as request:
-            channel, log = socket.recv_fds(connection, 1, 2)[1]
-            program = client.Program(**json.loads(request.readline()))
-        self._inheritance.write_to(log)
-        os.close(log)
-        with open(os.devnull, "rb") as nothing:
-            descriptors.replace([0], nothing.fileno())
-        self._inheritance.separate()
-        if program.has_twin:
-            random.seed()
-            reseed()
-        os.chdir(program.folder)
-        os.environ.clear()
-        os.environ.update(program.env, TOKENIZERS_PARALLELISM="false")  # its threads are gone too
-        show_as(program.title, os.environ)
-        signal.pthread_sigmask(signal.SIG_SETMASK, {signal.SIGHUP})  # as in parent_bound.py
-        try:
-            pkgutil.resolve_name(program.function)(channel, **program.arguments)
-        finally:
-            self._inheritance.finish()
 
 
-def _send(connection: socket.socket, number: int) -> None:
-    with contextlib.suppress(ConnectionError):
-        connection.sendall(b"%d\n" % number, socket.MSG_NOSIGNAL)
+def send(server: socket.socket, kind: bytes, fds: Sequence[int], dead: int = 0) -> None:
+    """Send a request. Raises OSError."""
+    socket.send_fds(server, [HEADER.pack(kind, dead)], fds)
 
 
-def _end(fork: ProcessId) -> None:
-    """Workers clean up and end themselves, also those that a template has forked."""
-    if finding.name_of(fork.pid) in (finding.REWARD, finding.TEMPLATE):
-        process.kill(fork, END_SIGNAL)
-    else:
-        _kill([fork])
+def receive(client: socket.socket) -> Request | None:
+    """Wait for the next request, which the caller must close. Return None if the client has
+    hung up."""
+    try:
+        data, fds, *_ = socket.recv_fds(client, HEADER.size, _MAX_DESCRIPTORS)
+    except ConnectionError:
+        return None
+    if not fds:
+        return None
+    kind, dead = HEADER.unpack(data)
+    if dead:
+        with contextlib.suppress(ChildProcessError):  # an earlier template has forked it
+            os.waitpid(dead, os.WNOHANG)
+    for fd in fds:
+        os.set_inheritable(fd, False)
+    return Request(kind, fds)
 
 
-def _let_workers_end() -> None:
-    """Any are left only if the job's supervisor was killed."""
-    deadline_s = time.monotonic() + 0.8 * EXIT_WAIT_S
-    workers = [p for p in process.descendants() if finding.name_of(p.pid) in finding.ALL]
-    for worker in workers:
-        process.kill(worker, END_SIGNAL)
-    while any(map(process.can_run, workers)) and time.monotonic() < deadline_s:
-        time.sleep(0.05)
+def fork(kind: bytes, leave: Callable[[], None], main: Callable[[], None]) -> int:
+    """Start a process that leads a Unix session, and shares no open file with its siblings.
+
+    Args:
+        kind: FORK or DETACH.
+        leave: Runs first in the new process, and closes the server's own descriptors.
+        main: The work of the new process.
+
+    Returns:
+        The pid of the child. With DETACH, that child has already ended.
+    """
+
+    def become_fork() -> None:
+        if kind == DETACH and os.fork():
+            os._exit(0)
+        leave()
+        os.setsid()
+        atexit._clear()  # what the import has set up belongs to the server
+        if inheritance.current:
+            inheritance.current.separate()
+        else:
+            descriptors.reopen_files()
+        main()
+
+    pid = os.fork()
+    if pid == 0:
+        exit_after(become_fork)
+    if kind == DETACH:
+        with contextlib.suppress(ChildProcessError):  # the user's code ignores SIGCHLD
+            os.waitpid(pid, 0)
+    return pid
 
 
-def _kill(roots: list[ProcessId]) -> None:
-    for each in process.freeze(roots):
-        process.kill(each)
-
-
-def _exit_after(main: Callable[[], None]) -> NoReturn:
-    """A fork must never return into the script."""
+def exit_after(main: Callable[[], None]) -> NoReturn:
+    """Call `main` and exit, because a fork must never return into its parent's code."""
     code = 1
     try:
         main()
