@@ -99,7 +99,8 @@ async def test_workers_are_forked_bounded_reused_and_replaced(tmp_path):
         first.release()
         assert await run(third := await waiting, "os.getpid()") == pid
         third.release()
-        await until(lambda: names.find(tmp_path / "run", names.IDLE), timeout_s=None)
+        await until(lambda: pool._idle, timeout_s=None)  # its name changes before it has answered
+        assert names.find(tmp_path / "run", names.IDLE)
         os.kill(int(pid), signal.SIGKILL)
         process.kill(template)
         fourth = await started(pool)
