@@ -15,7 +15,7 @@ from torchtitan_rl_ft.config.planning.cluster_plan import ClusterPlan
 from torchtitan_rl_ft.config.sections import Sections
 from torchtitan_rl_ft.job import setup as job
 from torchtitan_rl_ft.job.preflight import cluster, host_check
-from torchtitan_rl_ft.job.preflight.rows import host
+from torchtitan_rl_ft.job.preflight.checks import host
 from torchtitan_rl_ft.job.preflight.start import Start
 from torchtitan_rl_ft.job.setup import role_specs
 from torchtitan_rl_ft.supervisor.role_spec import RoleSpec
@@ -49,7 +49,7 @@ if __name__ == "__main__":
         patch.object(cluster, "connect"),
         patch.object(cluster, "survey", return_value=Mock(layout=None, warnings=[])),
         patch.object(host, "shortfalls", return_value=[]),
-        patch.object(host_check, "capacity_report", return_value=Mock(findings=list)),
+        patch.object(host_check, "capacity_findings", return_value=[]),
         patch.object(cluster, "write_plan", write_plan),
         patch.object(job, "role_specs", scripted_specs),
     ):

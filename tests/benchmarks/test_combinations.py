@@ -5,6 +5,7 @@ import itertools
 
 import pytest
 from cluster_job import ON_RAY
+from start_rules import check
 
 from benchmarks.soak import summary
 from benchmarks.soak.__main__ import chosen
@@ -13,7 +14,6 @@ from torchtitan_rl_ft.base.events.log import EventLog, Kind, read_events
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.job.chaos import job_faults
-from torchtitan_rl_ft.job.preflight.checks import check
 from torchtitan_rl_ft.job.preflight.inputs import check_data
 
 

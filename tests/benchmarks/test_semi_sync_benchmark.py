@@ -3,12 +3,12 @@
 from types import SimpleNamespace
 
 import pytest
+from start_rules import check
 
 from benchmarks.semi_sync import __main__ as command
 from benchmarks.semi_sync import figures, jobs
 from torchtitan_rl_ft.base.events.log import Kind
 from torchtitan_rl_ft.config.resolve import resolve
-from torchtitan_rl_ft.job.preflight.checks import check
 
 
 def window(generate_s, exchange_s, samples=4, source="trainer-1"):

@@ -18,7 +18,7 @@ from torchtitan_rl_ft.base.events.log import Kind
 from torchtitan_rl_ft.base.exit_codes import ExitCode
 from torchtitan_rl_ft.config.planning.cluster_plan import ClusterPlan
 from torchtitan_rl_ft.config.resolve import resolve
-from torchtitan_rl_ft.job.preflight import cluster, table
+from torchtitan_rl_ft.job.preflight import cluster, runner, table
 from torchtitan_rl_ft.job.preflight.start import Command, Start
 from torchtitan_rl_ft.models.tiny import make_tiny_model
 from torchtitan_rl_ft.supervisor.launchers.base import Needs
@@ -164,7 +164,7 @@ def reserve_planned_places(*arguments):
     """Runs on the head. Returns the plan, where each role got its place, and the free GPUs."""
     job = resolve(arguments)
     job.run_folder.path.mkdir(parents=True)
-    table.require(start := Start(job, Command.RUN), table.Need.NODES)
+    runner.require(start := Start(job, Command.RUN), table.Need.NODES)
     cluster.write_plan(start)
     job = start.job
     ray, plan = cluster.connect("auto"), ClusterPlan.read(job.run_folder)

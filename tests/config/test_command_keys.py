@@ -4,17 +4,17 @@ import json
 
 import pytest
 from config_jobs import job
+from start_rules import said_by
 
 from torchtitan_rl_ft.config.derived.command import argv_of
 from torchtitan_rl_ft.job.preflight.rules import observing
-from torchtitan_rl_ft.job.preflight.rules.job import CheckedJob, Machine
 
 
 def checked(folder, command):
     (folder / "my hook.py").touch()
     (folder / "hook").touch(0o755)
     resolved = job(folder, f"[observability]\non_event = {json.dumps(command)}")
-    problems = list(observing.on_event(CheckedJob(resolved, Machine())))
+    problems = said_by(observing.on_event, resolved)
     return resolved.sections.observability.on_event, problems
 
 

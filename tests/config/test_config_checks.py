@@ -8,12 +8,12 @@ from pathlib import Path
 
 import pytest
 from config_jobs import GOOD, job
+from start_rules import Report, check
 
 from torchtitan_rl_ft.config.markers import NoEffect
 from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.config.schema.help_texts import help_texts
 from torchtitan_rl_ft.config.schema.keys import load_schema
-from torchtitan_rl_ft.job.preflight.checks import CheckReport, check
 from torchtitan_rl_ft.job.preflight.rules.job import Machine
 
 
@@ -28,14 +28,14 @@ def machine(*absent: str) -> Machine:
 
 MACHINE = machine()
 FT = "fault_tolerance"
-Reporter = Callable[..., CheckReport]
+Reporter = Callable[..., Report]
 
 
 @pytest.fixture
-def report(tmp_path: Path) -> Callable[..., CheckReport]:
+def report(tmp_path: Path) -> Callable[..., Report]:
     """Check the good job with arguments on top."""
 
-    def report(*argv: str, on: Machine = MACHINE, starting: bool = False) -> CheckReport:
+    def report(*argv: str, on: Machine = MACHINE, starting: bool = False) -> Report:
         return check(job(tmp_path, GOOD, *argv), on, starting=starting)
 
     return report
@@ -302,7 +302,7 @@ NOT_RESUMABLE = [
 
 
 def test_the_good_job_breaks_no_rule(report: Reporter) -> None:
-    assert report() == CheckReport([], [])
+    assert report() == Report([], [])
 
 
 @pytest.mark.parametrize(("argv", "parts"), BROKEN, ids=[case[0] for case in BROKEN])
@@ -428,7 +428,7 @@ def test_semi_sync_is_accepted(report: Reporter, argv: str) -> None:
 @pytest.mark.parametrize("path", [key.path for key, _ in load_schema().markers(NoEffect)])
 def test_a_key_without_effect_is_accepted_and_its_help_says_so(report: Reporter, path: str) -> None:
     key = load_schema().find(path)
-    assert report(f"--{path}={key.default}") == CheckReport([], [])
+    assert report(f"--{path}={key.default}") == Report([], [])
     section = load_schema().sections[key.section]
     assert help_texts(section)[key.name].startswith("Accepted, no effect")
 
@@ -585,7 +585,7 @@ def test_secrets_are_refused_and_not_repeated(report: Reporter, argv: list[str])
 
 def test_a_job_without_fault_tolerance_has_one_group_and_no_timeout_rule(tmp_path: Path) -> None:
     text = "[rollout]\nmax_response_tokens = 8\n[comm]\ntrain_timeout_seconds = 5\n"
-    assert check(job(tmp_path, text), MACHINE) == CheckReport([], [])
+    assert check(job(tmp_path, text), MACHINE) == Report([], [])
 
 
 @pytest.mark.parametrize(

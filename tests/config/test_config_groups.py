@@ -7,14 +7,14 @@ from pathlib import Path
 
 import pytest
 from config_jobs import GOOD, job
+from start_rules import check, said_by
 
 from torchtitan_rl_ft.config.derived.groups import engine_groups
 from torchtitan_rl_ft.config.planning.job_plan import JobPlan
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.sections import EngineGroup, RolloutSection, Sections
-from torchtitan_rl_ft.job.preflight.checks import check
 from torchtitan_rl_ft.job.preflight.rules.groups import placement
-from torchtitan_rl_ft.job.preflight.rules.job import CheckedJob, Machine
+from torchtitan_rl_ft.job.preflight.rules.job import Machine
 
 MACHINE = Machine(lambda module: True, lambda path: "missing" not in path, lambda name: name)
 WITHOUT_ENGINES = GOOD.replace("engines = 2\n", "")
@@ -141,7 +141,7 @@ def test_colocated_trainers_do_not_exceed_the_devices_of_the_engines(
     argv = [f"--fault_tolerance.replica_groups={trainer}", f"--rollout.engines={engines}"]
     made = job(tmp_path, GOOD + 'placement = "colocated"\n', *argv)
     message = f"need {trainer} devices, but the engines have {engines}"
-    assert [message in p for p in placement(CheckedJob(made, MACHINE))] == [True] * refused
+    assert [message in p for p in said_by(placement, made, MACHINE)] == [True] * refused
 
 
 @pytest.mark.parametrize(

@@ -8,6 +8,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from start_rules import check
 from start_state_table import TABLE
 
 from torchtitan_rl_ft.cli import main
@@ -22,7 +23,6 @@ from torchtitan_rl_ft.config.reference import tables
 from torchtitan_rl_ft.config.registry import base_default
 from torchtitan_rl_ft.config.resolve import resolve, resolve_overrides
 from torchtitan_rl_ft.config.schema.keys import load_schema
-from torchtitan_rl_ft.job.preflight.checks import check
 
 PAGE = Path(__file__).parents[2] / "docs/reference/configuration.md"
 

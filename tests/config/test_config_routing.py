@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 from config_jobs import GOOD, job
+from start_rules import check
 
 from torchtitan_rl_ft.base.run_folder import RunFolder
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
-from torchtitan_rl_ft.job.preflight.checks import check
 from torchtitan_rl_ft.job.preflight.rules.job import Machine
 
 MACHINE = Machine(exists=lambda path: True, find_program=lambda name: name)

@@ -5,12 +5,12 @@ import io
 import pytest
 from data_files import write
 from rich.console import Console
+from start_rules import check, check_inputs
 
 from torchtitan_rl_ft.config import listing
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.loading.toml_file import parse_toml
 from torchtitan_rl_ft.config.resolve import resolve
-from torchtitan_rl_ft.job.preflight.checks import check, check_inputs
 
 
 def resolved(tmp_path, text, *flags):

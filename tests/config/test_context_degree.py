@@ -3,9 +3,9 @@
 import itertools
 
 import pytest
+from start_rules import check
 
 from torchtitan_rl_ft.config.resolve import resolve
-from torchtitan_rl_ft.job.preflight.checks import check
 from torchtitan_rl_ft.models.head_split import split_heads
 
 DEGREE, RANKS = "parallelism.context_parallel_degree", "fault_tolerance.ranks_per_group"

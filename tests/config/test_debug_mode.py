@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 from config_jobs import GOOD, job
+from start_rules import check
 
 from torchtitan_rl_ft.base.run_folder import RunFolder
 from torchtitan_rl_ft.config.derived.debug_mode import (
@@ -19,7 +20,6 @@ from torchtitan_rl_ft.config.derived.debug_mode import (
 from torchtitan_rl_ft.config.derived.start_state import FolderState, JobStart, StartOptions, decide
 from torchtitan_rl_ft.config.sections import RolloutSection
 from torchtitan_rl_ft.config.sections.rollout import DEFAULT_DUMPS
-from torchtitan_rl_ft.job.preflight.checks import check
 from torchtitan_rl_ft.job.preflight.rules.job import Machine
 from torchtitan_rl_ft.job.setup import role_specs
 

@@ -8,10 +8,10 @@ import sys
 
 import pytest
 from config_jobs import GOOD, job
+from start_rules import check
 
 from torchtitan_rl_ft.config.derived.sglang_arguments import DEGREES, SGLangArguments, option
 from torchtitan_rl_ft.config.planning.placement import engine_ranks
-from torchtitan_rl_ft.job.preflight.checks import check
 from torchtitan_rl_ft.models.tiny import make_tiny_model
 
 QUANTIZED, DRAFT = "FP8 and other quantized engines", "engines with a draft model"

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 from config_jobs import GOOD, job
+from start_rules import check
 
-from torchtitan_rl_ft.job.preflight.checks import check
 from torchtitan_rl_ft.job.preflight.rules.job import Machine
 
 NIXL = "--disaggregation-transfer-backend=nixl"

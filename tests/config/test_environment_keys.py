@@ -5,11 +5,11 @@ import sys
 
 import pytest
 from config_jobs import job
+from start_rules import check
 
 from torchtitan_rl_ft.config.derived.session_identity import frozen
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.sections.rl import NUMBERED_ROWS
-from torchtitan_rl_ft.job.preflight.checks import check
 from torchtitan_rl_ft.models.tiny import make_tiny_model
 from torchtitan_rl_ft.rollout.evaluation.series import series_of
 

@@ -7,6 +7,7 @@ from typing import Annotated
 
 import pytest
 from config_jobs import GOOD, job
+from start_rules import check
 from upgrade import harness
 from upgrade.releases import FIRST
 
@@ -18,7 +19,6 @@ from torchtitan_rl_ft.config.reference import tables
 from torchtitan_rl_ft.config.resolve import Resolved, resolve
 from torchtitan_rl_ft.config.schema import keys
 from torchtitan_rl_ft.config.sections import RLSection, Sections
-from torchtitan_rl_ft.job.preflight.checks import check
 from torchtitan_rl_ft.job.resuming import Resume, kept_session_warnings
 from torchtitan_rl_ft.rollout.evaluation.series import series_of
 

@@ -7,6 +7,7 @@ import json
 from typing import Any, NamedTuple
 
 import pytest
+import start_rules
 from key_effects import (
     episode,
     job_of,
@@ -22,7 +23,6 @@ from key_effects import (
 
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.schema.keys import load_schema
-from torchtitan_rl_ft.job.preflight import checks
 from torchtitan_rl_ft.job.preflight.inputs import opened
 from torchtitan_rl_ft.task.plugins.protocols import Prompt
 
@@ -303,7 +303,7 @@ class Counting:
 
 def messages(folder, keys):
     job = job_of(folder, keys)
-    report = checks.check(job)
+    report = start_rules.check(job)
     if report.problems or not any(key.startswith("data.") for key in keys):
         return {*report.problems, *report.warnings}
     try:

@@ -4,14 +4,13 @@ import json
 from pathlib import Path
 
 import pytest
+from start_rules import check, said_by
 from upgrade.harness import unpack
 
 from torchtitan_rl_ft.config import resolve as resolving
 from torchtitan_rl_ft.config.loading.conditional_defaults import defaults_in
 from torchtitan_rl_ft.config.loading.limit_order import PHASE, PHASES, SILENCE, SUM, VOTE
 from torchtitan_rl_ft.config.markers import Case
-from torchtitan_rl_ft.job.preflight.checks import all_warnings
-from torchtitan_rl_ft.job.preflight.rules.job import CheckedJob, Machine
 from torchtitan_rl_ft.job.preflight.rules.replica_groups import timeouts, warnings
 from torchtitan_rl_ft.models.tiny import make_tiny_model
 from torchtitan_rl_ft.supervisor.hang_limits import job_limits
@@ -34,8 +33,7 @@ def job(words=""):
 
 def problems(resolved):
     """What the rules on time limits refuse, or warn of."""
-    checked = CheckedJob(resolved, Machine())
-    return [*timeouts(checked), *warnings(checked)]
+    return said_by(timeouts, resolved) + said_by(warnings, resolved)
 
 
 @pytest.mark.parametrize("words", ["", "--data.path rows.jsonl", "--model.hf_assets_path ."])
@@ -106,13 +104,12 @@ def test_an_unset_limit_follows_a_set_one(words, key, value):
     ],
 )
 def test_an_order_that_would_end_a_healthy_role_gets_a_warning(words, text):
-    checked = CheckedJob(job(words), Machine())
-    assert not list(timeouts(checked))
-    assert sum(text in warning for warning in all_warnings(checked)) == 1
+    assert not said_by(timeouts, job(words))
+    assert sum(text in warning for warning in check(job(words)).warnings) == 1
 
 
 def test_a_limit_below_one_heartbeat_is_refused():
-    (problem,) = timeouts(CheckedJob(job(f"--{SILENCE} 0.5"), Machine()))
+    (problem,) = said_by(timeouts, job(f"--{SILENCE} 0.5"))
     assert "between two heartbeats" in problem
 
 

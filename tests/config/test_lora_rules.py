@@ -7,14 +7,13 @@ from pathlib import Path
 import numpy as np
 import pytest
 from safetensors.numpy import save_file
+from start_rules import check, said_by
 
 from torchtitan_rl_ft.config.derived.lora import job_lora, keeps_base_as_reference, trainer_lora
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.job.model_identity import record_model
-from torchtitan_rl_ft.job.preflight.checks import all_mistakes
 from torchtitan_rl_ft.job.preflight.rules import lora, unused_keys
-from torchtitan_rl_ft.job.preflight.rules.job import CheckedJob, Machine
 from torchtitan_rl_ft.job.resuming import require_same_model
 from torchtitan_rl_ft.models.peft import ADAPTER_WEIGHTS, peft_key
 from torchtitan_rl_ft.models.tiny import make_tiny_model
@@ -29,7 +28,7 @@ def job(*keys):
 
 
 def said(*keys, rule=lora.problems):
-    return list(rule(CheckedJob(job(*keys), Machine())))
+    return said_by(rule, job(*keys))
 
 
 def write_adapter(changed=(), folder="adapter", **options):
@@ -61,14 +60,14 @@ def files(tmp_path, monkeypatch):
 )
 def test_an_adapter_of_another_hub_model_is_refused(base, model, is_refused):
     write_adapter(base_model_name_or_path=base)
-    new = CheckedJob(job(FROM, f"--model.hf_assets_path={model}"), Machine())
+    new = job(FROM, f"--model.hf_assets_path={model}")
     assert not list(lora.problems(new))
 
     def count(messages):
         return sum(f"trained on {base}, and the job's" in each for each in messages)
 
-    assert count(all_mistakes(new, continues=False).problems) == is_refused
-    resumed = all_mistakes(new, continues=True)
+    assert count(check(new).problems) == is_refused
+    resumed = check(new, continues=True)
     assert (count(resumed.problems), count(resumed.warnings)) == (0, is_refused)
 
 

@@ -5,12 +5,11 @@ import json
 import shlex
 
 import pytest
+from start_rules import check
 from upgrade.harness import unpack
 
 from torchtitan_rl_ft.cli import main
 from torchtitan_rl_ft.config.resolve import resolve
-from torchtitan_rl_ft.job.preflight.checks import all_mistakes, check
-from torchtitan_rl_ft.job.preflight.rules.job import CheckedJob, Machine
 
 GROUP = [{"pattern": ".*", "optimizer_name": "AdamW", "optimizer_kwargs": {"weight_decy": 0}}]
 FACTORY = "--optimizer.optimizer_factory_kwargs_by_name"
@@ -93,7 +92,7 @@ def test_a_resume_cannot_shorten_the_context(tmp_path):
 
 
 def test_a_run_that_is_still_in_its_mirror_keeps_its_mistake(tmp_path):
-    report = all_mistakes(CheckedJob(job(tmp_path, "--debug.seed=3"), Machine()), continues=True)
+    report = check(job(tmp_path, "--debug.seed=3"), continues=True)
     assert report.problems == [] and len(report.warnings) == 1
 
 

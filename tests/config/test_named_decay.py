@@ -4,6 +4,7 @@ import json
 import shutil
 
 import pytest
+import start_rules
 import torch
 import transformers
 from upgrade.harness import unpack
@@ -14,7 +15,6 @@ from torchtitan_rl_ft.config import overlay
 from torchtitan_rl_ft.config.derived.decay import RATIO
 from torchtitan_rl_ft.config.resolve import Resolved, resolve
 from torchtitan_rl_ft.job.mirror.identity import Identity
-from torchtitan_rl_ft.job.preflight import checks
 from torchtitan_rl_ft.job.resuming import Resume
 from torchtitan_rl_ft.job.upgrade.configuration import KEPT
 from torchtitan_rl_ft.trainer.optimizers import hold_final_rate
@@ -88,7 +88,7 @@ def test_a_released_run_keeps_its_constant_rate_and_says_so(tmp_path, release):
     for keys in ([], ["--rollout.debug_mode=rollout_only"], []):
         job = start(run, COSINE, *keys)
         assert set(rates_of(job)) == {1.0}
-        assert any(KEPT in warning for warning in checks.check(job).warnings)
+        assert any(KEPT in warning for warning in start_rules.check(job).warnings)
     assert rates_of(start(run, COSINE, f"--{RATIO}=none"))[-1] < 0.01
     assert rates_of(start(run, COSINE))[-1] < 0.01
 

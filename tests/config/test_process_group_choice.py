@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import pytest
+from start_rules import check, said_by
 
 from torchtitan_rl_ft import cli
 from torchtitan_rl_ft.base.exit_codes import ExitCode
 from torchtitan_rl_ft.base.host.gpus import Gpu, assume_gpus
 from torchtitan_rl_ft.config.resolve import resolve
-from torchtitan_rl_ft.job.preflight.checks import check, check_trainer_host
+from torchtitan_rl_ft.job.preflight.rules.replica_groups import needed_gpus
 
 KEY = "fault_tolerance.process_group"
 ON, OFFLOAD = "--fault_tolerance.enable", "--training.enable_cpu_offload"
@@ -21,7 +22,7 @@ ON, OFFLOAD = "--fault_tolerance.enable", "--training.enable_cpu_offload"
 def test_gpus_use_nccl_unless_the_job_rules_it_out(gpus, flags, backend):
     with assume_gpus([Gpu(str(i)) for i in range(gpus)]):
         job = resolve([ON, *flags])
-        assert job.get(KEY) == backend and check_trainer_host(job) == []
+        assert job.get(KEY) == backend and said_by(needed_gpus, job) == []
 
 
 def test_nccl_is_refused_for_offloaded_gradients():

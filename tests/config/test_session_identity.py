@@ -7,12 +7,12 @@ from pathlib import Path
 
 import pytest
 from config_jobs import GOOD, job
+from start_rules import check
 
 from torchtitan_rl_ft.config.derived.session_identity import differences, frozen, identify
 from torchtitan_rl_ft.config.markers import MUTABLE
 from torchtitan_rl_ft.config.schema.keys import load_schema
 from torchtitan_rl_ft.config.schema.titan_markers import TITAN_MARKERS
-from torchtitan_rl_ft.job.preflight.checks import check
 from torchtitan_rl_ft.job.preflight.rules.job import Machine
 
 NO_CHECKPOINT = ("--checkpoint.no-enable", "--rollout.no-journal")

@@ -1,9 +1,9 @@
 """What `check` says about several updates per batch and the entropy bonus."""
 
 import pytest
+from start_rules import check
 
 from torchtitan_rl_ft.config.resolve import resolve
-from torchtitan_rl_ft.job.preflight.checks import check
 
 
 def report(arguments, file="rl_ft.toml"):

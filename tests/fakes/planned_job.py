@@ -7,7 +7,7 @@ import sys
 
 from torchtitan_rl_ft import cli
 from torchtitan_rl_ft.base.host.gpus import Gpu
-from torchtitan_rl_ft.job.preflight.rows import settling
+from torchtitan_rl_ft.job.preflight.checks import settling
 from torchtitan_rl_ft.job.preflight.start import Start
 
 if __name__ == "__main__":

@@ -17,6 +17,7 @@ import pytest
 from mirror_scene import END, both_stores, content, flip, killed_at, objects, on_s3, state, tip
 from run_events import typed
 from s3_server import URL
+from start_rules import check_inputs
 from upgrade.releases import RELEASES
 from waiting import until, wait_for
 
@@ -34,7 +35,6 @@ from torchtitan_rl_ft.job.mirror.manifest import BLOCK_BYTES, Ending, Manifests,
 from torchtitan_rl_ft.job.mirror.restore import restore
 from torchtitan_rl_ft.job.mirror.store import MirrorError, Store
 from torchtitan_rl_ft.job.mirror.upload import Uploader
-from torchtitan_rl_ft.job.preflight.checks import check_inputs
 from torchtitan_rl_ft.job.resuming import Resume
 from torchtitan_rl_ft.journal.audit import audit
 from torchtitan_rl_ft.journal.samples import encode

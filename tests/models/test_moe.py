@@ -8,9 +8,9 @@ import torch.distributed.checkpoint as dcp
 from hf_models import titan_model, transformers_model
 from model_configs import edit_config, problems
 from moe_models import make_moe
+from start_rules import said_by
 
 from torchtitan_rl_ft.config.resolve import resolve
-from torchtitan_rl_ft.job.preflight.rules.job import CheckedJob, Machine
 from torchtitan_rl_ft.job.preflight.rules.sizes import expert_parallelism
 from torchtitan_rl_ft.models.families import read_architecture
 from torchtitan_rl_ft.models.tiny import make_tiny_model
@@ -117,7 +117,7 @@ def test_expert_parallelism_needs_experts_and_ranks(folder, tmp_path):
     assert "has no experts" in problems(make_tiny_model(tmp_path / "dense", 0), f"{DEGREE}=2")[0]
     for degree, named in ((2, "ranks_per_group = 1"), (0, "positive")):
         job = resolve([f"--model.hf_assets_path={folder}", f"{DEGREE}={degree}"])
-        (problem,) = expert_parallelism(CheckedJob(job, Machine()))
+        (problem,) = said_by(expert_parallelism, job)
         assert named in problem
 
 

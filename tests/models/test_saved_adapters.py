@@ -4,6 +4,7 @@ import json
 import shutil
 
 import pytest
+import start_rules
 import torch
 from chat_models import CHATML, save_tokenizer
 from fine_tunes import logits, save_again, tuned_adapter
@@ -17,7 +18,6 @@ from torchtitan_rl_ft.config.derived.model_folder import metadata_folder, model_
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.job.model_identity import record_model
-from torchtitan_rl_ft.job.preflight import checks
 from torchtitan_rl_ft.job.preflight.inputs import opened
 from torchtitan_rl_ft.job.resuming import require_same_model
 from torchtitan_rl_ft.job.setup import prepare_model
@@ -43,7 +43,7 @@ def job_of(base, adapter="", *more):
 
 def started(base, adapter):
     """The job, with a run folder that a later job would resume."""
-    assert checks.check(job := job_of(base, adapter)).problems == []
+    assert start_rules.check(job := job_of(base, adapter)).problems == []
     prepare_model(job)
     record_model(job, fresh=True)
     (checkpoint := job.run_folder.path / "checkpoint/step-1").mkdir(parents=True)
@@ -119,7 +119,7 @@ def test_an_exported_adapter_has_the_bases_tokenizer(tmp_path, base):
 def test_equal_files_need_no_copy_and_no_message(tmp_path, base):
     adapter = save_tokenizer(tuned_adapter(base, tmp_path / "adapter"))
     assert model_folder(job := started(base, adapter)) == base
-    assert checks.check(job).warnings == []
+    assert start_rules.check(job).warnings == []
 
 
 def test_a_resume_needs_the_same_template_wherever_the_files_are(tmp_path, base):
@@ -154,7 +154,7 @@ def test_links_to_a_model_in_the_run_folder_move_with_it(tmp_path, base):
 
 def test_a_damaged_tokenizer_file_is_blamed_on_the_adapter(tmp_path, base):
     (file := tuned_adapter(base, tmp_path / "adapter") / "tokenizer.json").write_text("{")
-    (problem,) = checks.check(job_of(base, file.parent)).problems
+    (problem,) = start_rules.check(job_of(base, file.parent)).problems
     assert problem.startswith("lora.adapter_path") and f"{file} is not JSON" in problem
 
 
@@ -173,13 +173,13 @@ def test_a_run_of_an_earlier_release_keeps_the_template_of_its_base(tmp_path, ba
 def test_an_adapter_that_comes_with_the_model_needs_a_decision(tmp_path, base, place):
     adapter = tuned_adapter(base := base.rename(tmp_path / "huggingface"), tmp_path / place)
     undecided = resolve([f"--job.dump_folder={tmp_path / 'run'}", f"--model.hf_assets_path={base}"])
-    (problem,) = checks.check(undecided).problems
+    (problem,) = start_rules.check(undecided).problems
     assert f"{adapter} would not be applied" in problem
-    assert checks.check_inputs(undecided).problems == [problem]
+    assert start_rules.check_inputs(undecided).problems == [problem]
     for choice in ("", f"{adapter}/"):
-        assert checks.check(job_of(base, choice)) == checks.CheckReport()
+        assert start_rules.check(job_of(base, choice)) == start_rules.Report()
     started(base, "")  # a run that began without it resumes
-    assert checks.check(undecided) == checks.CheckReport([], [problem])
+    assert start_rules.check(undecided) == start_rules.Report([], [problem])
 
 
 @pytest.mark.parametrize("family", ["gemma3", "qwen3_5"])
@@ -201,7 +201,7 @@ def test_keys_may_be_spelled_as_other_trainers_do(tmp_path, base, change):
     save_file(renamed := {key.replace(*change): t.clone() for key, t in stored.items()}, file)
     assert_exports_compute(base, file.parent, expected)
     save_file(stored | renamed, file)
-    assert "holds both" in checks.check(job_of(base, file.parent)).problems[0]
+    assert "holds both" in start_rules.check(job_of(base, file.parent)).problems[0]
 
 
 @pytest.mark.parametrize("way", [None, "causal", "as_in_memory"])

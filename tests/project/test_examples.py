@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 from code_sandbox import HAS_SANDBOX, NO_SANDBOX
+from start_rules import check
 
 from torchtitan_rl_ft.config.resolve import resolve
-from torchtitan_rl_ft.job.preflight.checks import check
 from torchtitan_rl_ft.models.tiny import make_tiny_model
 
 ROOT = Path(__file__).parents[2]

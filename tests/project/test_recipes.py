@@ -4,9 +4,9 @@ import re
 from pathlib import Path
 
 import pytest
+from start_rules import check
 
 from torchtitan_rl_ft.config.resolve import resolve
-from torchtitan_rl_ft.job.preflight.checks import check
 
 ROOT = Path(__file__).parents[2]
 FILES = sorted([*ROOT.glob("torchtitan_rl_ft/configs/*.toml"), *ROOT.glob("examples/*/*.toml")])

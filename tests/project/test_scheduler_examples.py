@@ -10,6 +10,7 @@ from pathlib import Path
 import psutil
 import pytest
 import yaml
+from start_rules import check
 from waiting import wait_for
 
 from torchtitan_rl_ft.base.exit_codes import ExitCode
@@ -19,7 +20,6 @@ from torchtitan_rl_ft.config.planning.job_plan import Host, JobPlan
 from torchtitan_rl_ft.config.planning.shared_memory import shared_memory_bytes
 from torchtitan_rl_ft.config.planning.step_time import allows_rdma
 from torchtitan_rl_ft.config.resolve import resolve
-from torchtitan_rl_ft.job.preflight.checks import check
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 SBATCH = EXAMPLES / "slurm" / "train.sbatch"

@@ -9,12 +9,12 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+import start_rules
 from rollout_parts import Host, LocalWorkers, Running, context
 from test_dapo_sampling import GrowingAnswers, accuracy, n_correct
 
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import resolve
-from torchtitan_rl_ft.job.preflight import checks
 from torchtitan_rl_ft.journal.audit import audit
 from torchtitan_rl_ft.models.tiny import make_tiny_model
 from torchtitan_rl_ft.rollout.advantages import PENALIZED, OwnAdvantages, with_penalties_in
@@ -166,6 +166,6 @@ def test_a_failure_does_not_win_by_having_no_costs(reward):
 def test_a_name_that_no_reward_has_is_refused():
     with pytest.raises(ConfigError, match="KeyError: 'maht'"):
         OwnAdvantages(f"{GDPO}?maht=1", 2, ["math"])
-    (problem,) = checks.check(resolve(["--rl.reward=math", "--rl.judge_by=maht"])).problems
+    (problem,) = start_rules.check(resolve(["--rl.reward=math", "--rl.judge_by=maht"])).problems
     assert "no reward function is named 'maht'" in problem and "'math'" in problem
-    assert not checks.check(resolve(["--rl.reward=math", "--rl.judge_by=math"])).problems
+    assert not start_rules.check(resolve(["--rl.reward=math", "--rl.judge_by=math"])).problems

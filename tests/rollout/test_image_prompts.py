@@ -21,8 +21,8 @@ from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.loading.command_line import Override
 from torchtitan_rl_ft.job.experiment import Experiment
 from torchtitan_rl_ft.job.inputs import freeze
+from torchtitan_rl_ft.job.preflight.checks import model_and_data, settling
 from torchtitan_rl_ft.job.preflight.inputs import check_data, check_inputs, opened, preview
-from torchtitan_rl_ft.job.preflight.rows import model_and_data, settling
 from torchtitan_rl_ft.job.preflight.start import Command, Start
 from torchtitan_rl_ft.journal.dump_files import DumpInvalid
 from torchtitan_rl_ft.models.images.marks import Mark, digest_of

@@ -6,6 +6,7 @@ import signal
 
 import pytest
 from inprocess_places import PretendRay
+from start_rules import check
 from waiting import until
 
 from torchtitan_rl_ft.config.planning.cluster_demand import bundles
@@ -13,7 +14,6 @@ from torchtitan_rl_ft.config.planning.cluster_plan import ClusterPlan
 from torchtitan_rl_ft.config.planning.job_plan import JobPlan
 from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.config.sections import Sections
-from torchtitan_rl_ft.job.preflight.checks import check
 from torchtitan_rl_ft.job.preflight.rules.job import Machine
 from torchtitan_rl_ft.supervisor import autoscaling
 from torchtitan_rl_ft.supervisor.launchers.base import Needs

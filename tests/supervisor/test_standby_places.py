@@ -5,12 +5,12 @@ import os
 from socket import gethostname
 
 import pytest
+from start_rules import check
 
 from torchtitan_rl_ft.base.events.log import EventList, Kind
 from torchtitan_rl_ft.base.rpc.client import RoleRefused, RoleUnreachable
 from torchtitan_rl_ft.base.run_folder import RoleAddress, RunFolder
 from torchtitan_rl_ft.config.resolve import resolve
-from torchtitan_rl_ft.job.preflight.checks import check
 from torchtitan_rl_ft.job.preflight.rules.job import Machine
 from torchtitan_rl_ft.supervisor.borrowing import BorrowedSlots, NoSlot
 from torchtitan_rl_ft.supervisor.launchers.base import Needs, ProcessSpec

@@ -25,7 +25,7 @@ from torchtitan_rl_ft.job.mirror.manifest import Ending, Manifests, block_name
 from torchtitan_rl_ft.job.mirror.restore import restore
 from torchtitan_rl_ft.job.mirror.store import Store
 from torchtitan_rl_ft.job.mirror.upload import Uploader
-from torchtitan_rl_ft.job.preflight.rows.mirror import mirror as row
+from torchtitan_rl_ft.job.preflight.checks.mirror import mirror as check_mirror
 from torchtitan_rl_ft.job.preflight.start import Command, Start
 from torchtitan_rl_ft.journal import checkpoints
 from torchtitan_rl_ft.journal.audit import audit
@@ -86,7 +86,7 @@ class Scene:
     def start(self, folder):
         """What a job does about its mirror before it reads its folder."""
         start = Start(self.job_in(folder), Command.RUN)
-        assert False not in [finding.ok for finding in row(start)]
+        assert False not in [finding.ok for finding in check_mirror(start)]
         if start.downloads:
             restore(start.job)
         return start.job.run_folder.path

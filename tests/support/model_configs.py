@@ -3,7 +3,7 @@
 import json
 
 from torchtitan_rl_ft.config.resolve import resolve
-from torchtitan_rl_ft.job.preflight.rows.model_and_data import reference
+from torchtitan_rl_ft.job.preflight.checks.model_and_data import reference
 from torchtitan_rl_ft.job.preflight.rules.job import CheckedJob, Machine
 from torchtitan_rl_ft.job.preflight.rules.model import context, model_directory
 from torchtitan_rl_ft.job.preflight.start import Command, Start
@@ -13,8 +13,8 @@ from torchtitan_rl_ft.models.hf_config import read_hf_config
 def problems(folder, *more):
     resolved = resolve([f"--model.hf_assets_path={folder}", *more])
     job = CheckedJob(resolved, Machine(), starting=True)
-    of_reference = [finding.text for finding in reference(Start(resolved, Command.CHECK))]
-    return [*model_directory(job), *context(job), *of_reference]
+    found = [*model_directory(job), *context(job), *reference(Start(resolved, Command.CHECK))]
+    return [finding.text for finding in found]
 
 
 def edit_config(folder, fields):

@@ -3,10 +3,10 @@
 import numpy as np
 import pytest
 import torch
+from start_rules import check
 
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import resolve
-from torchtitan_rl_ft.job.preflight.checks import check
 from torchtitan_rl_ft.journal.samples import Sample
 from torchtitan_rl_ft.rollout.advantages import OwnAdvantages
 from torchtitan_rl_ft.rollout.sealing import AcceptedGroup, group_arrays, seal

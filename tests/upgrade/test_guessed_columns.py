@@ -4,12 +4,12 @@ from dataclasses import replace
 
 import pytest
 from data_files import jsonl, pairs, write
+from start_rules import check
 
 from torchtitan_rl_ft import PluginContext
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.config.sections.environment import EnvironmentSection
-from torchtitan_rl_ft.job.preflight.checks import check
 from torchtitan_rl_ft.models.tiny import tiny_tokenizer
 from torchtitan_rl_ft.task.data.objects import stored_values
 from torchtitan_rl_ft.task.data.prompt_source import DatasetSource

@@ -27,7 +27,7 @@ from torchtitan_rl_ft.config.schema.keys import load_schema
 from torchtitan_rl_ft.config.schema.retired import DELETED
 from torchtitan_rl_ft.job import run_lock, setup
 from torchtitan_rl_ft.job.mirror.restore import restore
-from torchtitan_rl_ft.job.preflight import table
+from torchtitan_rl_ft.job.preflight import runner
 from torchtitan_rl_ft.job.preflight.start import Command, Start
 from torchtitan_rl_ft.job.upgrade import tables
 from torchtitan_rl_ft.job.upgrade.configuration import KEPT
@@ -411,10 +411,10 @@ def test_an_empty_machine_reads_the_data_as_the_mirrors_run_did(killed):
     def checked():
         job = next_job("--job.config_file=job.toml", "--recovery.auto_continue_train")
         start = Start(job, Command.RUN)
-        for check in table.selected(start):
+        for check in runner.selected(start):
             if check.name in ("mirror", "data"):
                 assert [
-                    each.text for each in table.findings(start, check) if each.ok is False
+                    each.text for each in runner.findings(start, check) if each.ok is False
                 ] == []
         return start
 

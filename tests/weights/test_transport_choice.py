@@ -6,13 +6,14 @@ from contextlib import ExitStack
 from types import SimpleNamespace
 
 import pytest
+from start_rules import said_by
 
 from torchtitan_rl_ft.base.host.ports import free_of, free_port
 from torchtitan_rl_ft.config.loading.command_line import Override
 from torchtitan_rl_ft.config.resolve import Resolved, resolve, resolve_overrides
 from torchtitan_rl_ft.config.sections.weights import WeightsSection
 from torchtitan_rl_ft.job.preflight.rules import weights as rules
-from torchtitan_rl_ft.job.preflight.rules.job import CheckedJob, Machine
+from torchtitan_rl_ft.job.preflight.rules.job import Machine
 from torchtitan_rl_ft.models.tiny import make_tiny_model
 from torchtitan_rl_ft.weights.image import WEIGHTS_FILE
 from torchtitan_rl_ft.weights.manifest import stored_parameters
@@ -55,8 +56,8 @@ def test_several_nodes_need_no_nixl_for_patches(tmp_path, monkeypatch):
     several = job("memory", weights__holders=2, weights__ucx_port_range="46000-46001")
     assert choose(several).transport == "memory"
     bare = Machine(has_module=lambda name: False)
-    assert not list(rules.transport(CheckedJob(several, bare)))
-    assert "[ucx]" in next(rules.transport(CheckedJob(job("memory", **NIXL), bare)))
+    assert not said_by(rules.transport, several, bare)
+    assert "[ucx]" in said_by(rules.transport, job("memory", **NIXL), bare)[0]
     cluster = job(cluster__launcher="ray", weights__memory_folder=str(tmp_path))
     assert choose(cluster).reason == "as patches over TCP between the nodes"
     assert node_problem(check := NodeCheck.of(cluster, 1), "127.0.0.1") is None and not check.ports
@@ -133,7 +134,7 @@ def test_a_cluster_never_falls_back_and_is_not_judged_by_its_head():
 def test_settings_for_one_host_are_refused_on_a_cluster(values, told):
     def problems(transport):
         resolved = job(transport, cluster__launcher="ray", **values)
-        return list(rules.transport(CheckedJob(resolved, Machine())))
+        return said_by(rules.transport, resolved)
 
     assert told in problems("auto")[0] and not problems("disk")
 

@@ -159,7 +159,7 @@ def _check_and_run(
     early: EarlyStart | None = None,
 ) -> int:
     from torchtitan_rl_ft.base.run_folder import INPUTS_ENV
-    from torchtitan_rl_ft.job.preflight.rows.run_folder import describe_error
+    from torchtitan_rl_ft.job.preflight.folder_errors import describe_error
     from torchtitan_rl_ft.job.start_warnings import StartWarnings
 
     said = StartWarnings()
@@ -183,14 +183,15 @@ def _checked(resolved: Resolved, role: str | None, said: StartWarnings) -> Start
     """Run the first checks of a job, or of a role that is started by hand. Raises ConfigError,
     OSError."""
     from torchtitan_rl_ft.job import setup, user_code
-    from torchtitan_rl_ft.job.preflight import table
+    from torchtitan_rl_ft.job.preflight import runner
     from torchtitan_rl_ft.job.preflight.devices import settle_device
-    from torchtitan_rl_ft.job.preflight.start import Command, Start
+    from torchtitan_rl_ft.job.preflight.start import Start
+    from torchtitan_rl_ft.job.preflight.table import Command
 
     command = Command.RUN if role is None else Command.ROLE
     start = Start(resolved, command, role, extra_rules=[_chaos_problems], warnings=said)
     start.code = None if role else user_code.read(resolved)
-    table.require(start)
+    runner.require(start)
     if role is not None:
         start.job = setup.join(start.job)
         settle_device(start.job)
@@ -237,7 +238,8 @@ def _role_main(role: str, resolved: Resolved, *arguments: object) -> int:
 def _check(args: argparse.Namespace, overrides: list[Override]) -> int:
     from torchtitan_rl_ft.cli.commands import check
     from torchtitan_rl_ft.config.loading.command_line import Override
-    from torchtitan_rl_ft.job.preflight.start import Command, Start
+    from torchtitan_rl_ft.job.preflight.start import Start
+    from torchtitan_rl_ft.job.preflight.table import Command
 
     if args.nodes is not None:
         overrides = [*overrides, Override("cluster.launcher", "ray")]
@@ -269,11 +271,12 @@ def _init(args: argparse.Namespace, overrides: list[Override]) -> int:
 def _preview(args: argparse.Namespace, overrides: list[Override]) -> int:
     resolved = _resolve(args.file, None, overrides, command="preview")
     from torchtitan_rl_ft.cli.commands.preview import render
-    from torchtitan_rl_ft.job.preflight import table
+    from torchtitan_rl_ft.job.preflight import runner
     from torchtitan_rl_ft.job.preflight.inputs import preview
-    from torchtitan_rl_ft.job.preflight.start import Command, Start
+    from torchtitan_rl_ft.job.preflight.start import Start
+    from torchtitan_rl_ft.job.preflight.table import Command
 
-    table.require(start := Start(resolved, Command.PREVIEW))
+    runner.require(start := Start(resolved, Command.PREVIEW))
     if args.good_rows is not None:
         from torchtitan_rl_ft.cli.commands import good_rows
 

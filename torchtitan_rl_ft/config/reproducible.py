@@ -4,7 +4,7 @@ One key, `debug.deterministic`, asks for that. These parts act on it:
 
     sections/                            all replica groups train each step; updates abort requests
     planning/engine_options.py           the engines' options
-    job/preflight/rows/settling.py       a resume keeps the layout
+    job/preflight/checks/settling.py       a resume keeps the layout
     job/preflight/rules/reproducible.py  refuses the settings that rule it out
     serving/sampling/sampler.py          on GPUs, an interrupted sample starts over
     trainer/memory/savings.py            a lack of memory changes no pass

@@ -5,7 +5,7 @@ import os
 import pytest
 
 from torchtitan_rl_ft.base import home
-from torchtitan_rl_ft.job.preflight.rows.home import findings
+from torchtitan_rl_ft.job.preflight.checks.home import findings
 
 
 @pytest.fixture(autouse=True)

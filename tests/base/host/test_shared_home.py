@@ -21,8 +21,8 @@ from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.job import run_lock
 from torchtitan_rl_ft.job import setup as job
+from torchtitan_rl_ft.job.preflight.checks.run_folder import writable
 from torchtitan_rl_ft.job.preflight.findings import warning
-from torchtitan_rl_ft.job.preflight.rows.run_folder import writable
 from torchtitan_rl_ft.job.roles import supervisor
 from torchtitan_rl_ft.job.session import Session, record_gpus, require_same_gpus
 from torchtitan_rl_ft.serving.session import reaper

@@ -7,6 +7,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+import start_rules
 from scripted_evaluation import evaluate_sets
 from upgrade import harness
 from upgrade.releases import FOURTH
@@ -24,7 +25,6 @@ from torchtitan_rl_ft.config.planning.job_plan import Host, JobPlan
 from torchtitan_rl_ft.config.planning.placement import engine_arguments
 from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.config.schema.keys import load_schema
-from torchtitan_rl_ft.job.preflight import checks
 from torchtitan_rl_ft.job.preflight.auto_layout import Planner
 from torchtitan_rl_ft.job.preflight.inputs import opened
 from torchtitan_rl_ft.models.tiny import make_tiny_model
@@ -64,7 +64,7 @@ def test_every_recipe_fits_this_host(started, file, count):
         job = started(file).job
         if count:
             job = Planner(None).on_host(job, Host("", count, True, CARDS[:count]), None).job
-        assert not checks.check(job).problems
+        assert not start_rules.check(job).problems
     plan = JobPlan.of(job.sections)
     assert not (plan.trains or plan.on_cluster) and plan.devices_needed == max(1, count)
     (engines,) = plan.policy_engines
@@ -161,7 +161,7 @@ def test_refusals_and_a_killed_run_of_a_release(started, tmp_path, capsys, monke
 def test_a_run_with_an_unused_key_of_the_environment_is_evaluated(started, tmp_path):
     run = harness.unpack(tmp_path, FOURTH)
     job = started(run, "--environment.max_turns=3").job
-    assert not checks.check(job).problems
+    assert not start_rules.check(job).problems
 
 
 def scored(rewards, pass_reward=None):
@@ -210,6 +210,8 @@ def test_a_model_that_comes_with_an_adapter_needs_a_decision(started, tmp_path):
     model = make_tiny_model(tmp_path / "model", 0)
     (model / "lora_adapter").mkdir()
     (model / "lora_adapter/adapter_config.json").write_text("{}")
-    (problem,) = checks.check(started(DEBUG, f"--model={model}").job).problems
+    (problem,) = start_rules.check(started(DEBUG, f"--model={model}").job).problems
     assert "would not be applied" in problem
-    assert not checks.check(started(DEBUG, f"--model={model}", "--lora.adapter_path=").job).problems
+    assert not start_rules.check(
+        started(DEBUG, f"--model={model}", "--lora.adapter_path=").job
+    ).problems

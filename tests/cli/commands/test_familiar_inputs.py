@@ -7,11 +7,11 @@ import numpy as np
 import pytest
 from chat_models import save_tokenizer
 from data_files import jsonl, sums, write
+from start_rules import check, check_inputs
 from tool_models import save_tool_model
 
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import resolve
-from torchtitan_rl_ft.job.preflight.checks import check, check_inputs
 from torchtitan_rl_ft.job.preflight.inputs import check_data, opened, preview
 from torchtitan_rl_ft.rollout.advantages import OwnAdvantages
 from torchtitan_rl_ft.task.chat import run_date

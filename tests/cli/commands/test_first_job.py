@@ -1,12 +1,12 @@
 """The job of `torchtitan init` and the recipes, as `check` sees them."""
 
 import pytest
+import start_rules
 from pretrained import require_smollm2
 
 from torchtitan_rl_ft import cli
 from torchtitan_rl_ft.config.loading.toml_file import shipped
 from torchtitan_rl_ft.config.resolve import resolve
-from torchtitan_rl_ft.job.preflight import checks
 
 JOB = "my_job/job.toml"
 QWEN3_8B = ("--model.flavor=8B", "--model.hf_assets_path=./not/here/yet")
@@ -74,5 +74,5 @@ def test_it_saves_on_sigterm_and_resumes_and_still_takes_debug_flags(check, file
         "--checkpoint.no-enable --rollout.no-journal",
     ):
         job = resolve(["--job.config_file", file, *flags.split()])
-        assert checks.check(job).problems == []
+        assert start_rules.check(job).problems == []
         assert any(note.startswith("recovery.exit_signal_handler = False") for note in job.notes)

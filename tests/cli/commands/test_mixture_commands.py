@@ -6,8 +6,10 @@ import sys
 from pathlib import Path
 
 import pytest
+import start_rules
 from data_files import jsonl, sums, write
 from rollout_parts import Host, Running, ScriptedServing
+from start_rules import said_by
 
 from torchtitan_rl_ft import cli
 from torchtitan_rl_ft.cli.api.overrides import Overrides
@@ -16,10 +18,8 @@ from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.job import user_code
 from torchtitan_rl_ft.job.experiment import Experiment
 from torchtitan_rl_ft.job.mirror.identity import Identity
-from torchtitan_rl_ft.job.preflight import checks
 from torchtitan_rl_ft.job.preflight.inputs import opened
 from torchtitan_rl_ft.job.preflight.rules import unused_keys
-from torchtitan_rl_ft.job.preflight.rules.job import CheckedJob, Machine
 from torchtitan_rl_ft.rollout.judging import Scorer
 from torchtitan_rl_ft.task.plugins.protocols import Prompt, Response
 from torchtitan_rl_ft.task.rewards.weighted import open_rewards
@@ -141,12 +141,12 @@ def test_an_environment_computes_only_the_rewards_of_the_episodes_set(command):
     ],
 )
 def test_bad_tables_get_one_error(tables, more, problem):
-    (found,) = checks.check_inputs(job(*tables, more=f"\n{more}")).problems
+    (found,) = start_rules.check_inputs(job(*tables, more=f"\n{more}")).problems
     assert problem in found
 
 
 def test_a_reward_that_no_set_takes_is_reported():
-    (warning,) = unused_keys.warnings(CheckedJob(job(CODE, more='\nrl.reward = "math"'), Machine()))
+    (warning,) = said_by(unused_keys.warnings, job(CODE, more='\nrl.reward = "math"'))
     assert warning.startswith("rl.reward = 'math'") and "has no effect with data.sets" in warning
 
 

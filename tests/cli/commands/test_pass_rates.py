@@ -10,6 +10,7 @@ from pathlib import Path
 import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
+import start_rules
 from scripted_evaluation import filled
 from vision_models import make_vision_model, picture, png
 
@@ -20,7 +21,6 @@ from torchtitan_rl_ft.config.derived.evaluation import EvalRequest
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.config.sections.data import DataSection
-from torchtitan_rl_ft.job.preflight import checks
 from torchtitan_rl_ft.job.preflight.inputs import opened
 from torchtitan_rl_ft.models.tiny import tiny_tokenizer
 from torchtitan_rl_ft.rollout.evaluation.answers import Answer
@@ -342,5 +342,5 @@ def test_every_listed_file_needs_the_column():
 @pytest.mark.parametrize("ends", ["0.5", "0.9,0.1", "10,90", "0,0.5,1"])
 def test_a_range_has_two_rates_in_order(ends):
     job = resolve(["--data.path=rows.jsonl", f"--data.pass_rate={ends}"])
-    (problem,) = checks.check(job).problems
+    (problem,) = start_rules.check(job).problems
     assert "pass_rate must be [lowest, highest]" in problem

@@ -7,13 +7,13 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+import start_rules
 from chat_models import byte_tokenizer, save_tokenizer
 from tool_models import save_tool_model
 
 from torchtitan_rl_ft import cli
 from torchtitan_rl_ft.base.events.log import EventLog, read_events
 from torchtitan_rl_ft.config.resolve import resolve
-from torchtitan_rl_ft.job.preflight import checks
 from torchtitan_rl_ft.models.tiny import make_tiny_model
 
 TINY = ("--model.hf_assets_path", "")
@@ -182,7 +182,7 @@ def test_a_path_on_the_command_line_is_in_the_working_folder(run, tmp_path):
 def test_defaults_for_a_real_model_come_with_data_path():
     model = ["--model.hf_assets_path", "someone/model"]
     job = resolve([*model, "--data.path", "x.csv", "--rollout.max_response_tokens", "4000"])
-    assert checks.check(job).problems == []
+    assert start_rules.check(job).problems == []
     assert job.get("training.seq_len") == 5120
     assert job.get("fault_tolerance.group_size") == 2
     assert job.origins["rl.eval_interval"] == "default with data.path"

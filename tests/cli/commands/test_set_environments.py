@@ -6,6 +6,7 @@ from itertools import starmap
 from pathlib import Path
 
 import pytest
+import start_rules
 from code_sandbox import HAS_SANDBOX, NO_SANDBOX
 from data_files import jsonl, sums, write
 from episode_hosts import CALLS, GAME, CallingModel
@@ -20,7 +21,6 @@ from torchtitan_rl_ft.config.loading.command_line import Override
 from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.job import user_code
 from torchtitan_rl_ft.job.experiment import Experiment
-from torchtitan_rl_ft.job.preflight import checks
 from torchtitan_rl_ft.job.preflight.inputs import opened
 from torchtitan_rl_ft.rollout.evaluation.series import settings_of
 from torchtitan_rl_ft.rollout.judging import open_environment, open_scorer
@@ -90,7 +90,7 @@ def test_the_job_is_planned_for_the_largest_limit_and_other_sets_keep_theirs():
     resolved = job(MATH, long, more="rollout.max_response_tokens = 30")
     config = resolved.sections
     limits = [config.of_set(name).rollout.max_response_tokens for name in ("math", "paid", "")]
-    assert limits == [30, 90, 90] and checks.check(resolved).problems == []
+    assert limits == [30, 90, 90] and start_rules.check(resolved).problems == []
 
 
 @pytest.mark.parametrize("reward", ["slime", "Swift?convention=swift"])
@@ -138,7 +138,7 @@ def test_a_prompt_must_fit_the_limit_of_its_set(command):
     ],
 )
 def test_a_mistake_in_a_table_is_named(tables, more, problem):
-    (found,) = checks.check(job(*tables, more=more)).problems
+    (found,) = start_rules.check(job(*tables, more=more)).problems
     assert problem in found and "0123456789" not in found
 
 

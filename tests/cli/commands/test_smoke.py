@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 from job_run import COMMAND
+from start_rules import check
 
 from torchtitan_rl_ft import cli
 from torchtitan_rl_ft.base.exit_codes import ExitCode
@@ -19,7 +20,6 @@ from torchtitan_rl_ft.config.loading.command_line import Override
 from torchtitan_rl_ft.config.planning.engine_sharding import tensor_parallel_sizes
 from torchtitan_rl_ft.config.planning.job_plan import JobPlan
 from torchtitan_rl_ft.config.resolve import resolve_overrides
-from torchtitan_rl_ft.job.preflight.checks import check
 from torchtitan_rl_ft.models.size import read_dimensions
 
 

@@ -6,6 +6,7 @@ from itertools import product
 from types import SimpleNamespace
 
 import pytest
+from start_rules import check
 
 from torchtitan_rl_ft.base.host.gpus import Gpu, assume_gpus
 from torchtitan_rl_ft.config.derived.session_identity import frozen
@@ -16,7 +17,6 @@ from torchtitan_rl_ft.config.planning.job_plan import Host, JobPlan
 from torchtitan_rl_ft.config.planning.layout.choices import GROUPS, RANKS, default_layout
 from torchtitan_rl_ft.config.resolve import Resolved, resolve
 from torchtitan_rl_ft.job.preflight.auto_layout import Planner
-from torchtitan_rl_ft.job.preflight.checks import check
 from torchtitan_rl_ft.job.preflight.layout import ClusterLayout
 from torchtitan_rl_ft.job.preflight.node_facts import SurveyedNode
 from torchtitan_rl_ft.models.architecture import Architecture, Experts

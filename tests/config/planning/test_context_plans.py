@@ -5,6 +5,7 @@ from dataclasses import replace
 
 import pytest
 import torch
+from start_rules import check
 from test_auto_layout import MODELS, choose, empty_folder, host, job, shape  # noqa: F401
 
 from torchtitan_rl_ft.base.events.log import read_events
@@ -20,7 +21,6 @@ from torchtitan_rl_ft.config.planning.layout.choices import GROUPS, MICRO_BATCH,
 from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.config.schema.keys import load_schema
 from torchtitan_rl_ft.job.preflight.auto_layout import Planner
-from torchtitan_rl_ft.job.preflight.checks import check
 from torchtitan_rl_ft.models.size import ModelSize, Recurrence
 from torchtitan_rl_ft.models.tiny import make_tiny_model
 from torchtitan_rl_ft.trainer import entry

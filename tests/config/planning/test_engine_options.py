@@ -37,7 +37,7 @@ from torchtitan_rl_ft.config.planning.rates import BYTES_PER_S
 from torchtitan_rl_ft.config.planning.step_time import step_time
 from torchtitan_rl_ft.config.reproducible import is_reproducible
 from torchtitan_rl_ft.config.resolve import resolve
-from torchtitan_rl_ft.job.preflight.rows import sharding
+from torchtitan_rl_ft.job.preflight.checks.engines import sharding
 from torchtitan_rl_ft.job.preflight.start import Command, Start
 from torchtitan_rl_ft.models.size import ModelSize, read_dimensions
 from torchtitan_rl_ft.serving.engines import environment, launch
@@ -108,7 +108,7 @@ class Engine:
         )
         with assume_gpus([Gpu("0", self.gpu)]):
             command, self.fingerprint = prepared(commands), commands.fingerprint(0)
-            self.problems = [found.text for found in sharding.engines(Start(job, Command.CHECK))]
+            self.problems = [found.text for found in sharding(Start(job, Command.CHECK))]
         command.scratch[""].rmdir()
         self.argv, self.env = command.nodes[0][3:], command.envs[0]
 

@@ -23,7 +23,7 @@ from torchtitan_rl_ft.config.planning.rates import FLOPS, RDMA_BYTES_PER_S
 from torchtitan_rl_ft.config.planning.step_time import step_time
 from torchtitan_rl_ft.config.planning.training_time import TrainingTime
 from torchtitan_rl_ft.config.resolve import resolve
-from torchtitan_rl_ft.job.preflight.rows import sharding
+from torchtitan_rl_ft.job.preflight.checks.engines import sharding
 from torchtitan_rl_ft.job.preflight.start import Command, Start
 
 DENSE, MOE, GPU = "qwen3-32b", "qwen3-235b-a22b", 80 * GIB
@@ -61,7 +61,7 @@ class Recipe:
         return TrainingTime(self.job, replace(self.size, **changes), trainers, per_node)
 
     def refusals(self):
-        return [found.text for found in sharding.engines(Start(self.job, Command.CHECK))]
+        return [found.text for found in sharding(Start(self.job, Command.CHECK))]
 
 
 # Attention groups ---------------------------------------------------------------------------

@@ -3,6 +3,7 @@
 import random
 
 import pytest
+from start_rules import check
 
 from torchtitan_rl_ft.base.host.gpus import Gpu, assume_gpus
 from torchtitan_rl_ft.config.errors import ConfigError
@@ -10,7 +11,6 @@ from torchtitan_rl_ft.config.planning.job_plan import JobPlan
 from torchtitan_rl_ft.config.planning.placement import engine_ranks
 from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.config.sections import EngineGroup, Sections
-from torchtitan_rl_ft.job.preflight.checks import check
 from torchtitan_rl_ft.supervisor.devices import TrainerDevices
 
 

@@ -1,6 +1,7 @@
 """What an automatic layout does with the memory that it has left."""
 
 import pytest
+from start_rules import check
 
 from torchtitan_rl_ft.base.host.gpus import Gpu, assume_gpus
 from torchtitan_rl_ft.config.derived.session_identity import frozen
@@ -21,7 +22,6 @@ from torchtitan_rl_ft.config.planning.trainer_options import LOSS_CHUNK, SKIP_LA
 from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.job.preflight import auto_layout
 from torchtitan_rl_ft.job.preflight.auto_layout import Planner
-from torchtitan_rl_ft.job.preflight.checks import check
 from torchtitan_rl_ft.models.architecture import Architecture
 from torchtitan_rl_ft.models.rope import Rope
 from torchtitan_rl_ft.models.size import ModelSize

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import start_rules
 from config_jobs import GOOD, job
 
 from torchtitan_rl_ft import cli
@@ -26,7 +27,6 @@ from torchtitan_rl_ft.job.chaos.plan import (
 )
 from torchtitan_rl_ft.job.chaos.role import made_ready
 from torchtitan_rl_ft.job.chaos.schedule import Schedule, keyed
-from torchtitan_rl_ft.job.preflight import checks
 
 K = FaultKind
 KINDS = "kill, stop, slow, blackhole, fail, fill, break, corrupt, throttle"
@@ -273,9 +273,9 @@ def test_a_black_hole_puts_engines_behind_proxies(tmp_path: Path) -> None:
 
 def test_enable_and_faults_go_together(tmp_path: Path) -> None:
     for_the_command = faults_of(tmp_path)
-    assert checks.check(for_the_command).problems == []
+    assert start_rules.check(for_the_command).problems == []
     assert job_faults.JobFaults.of(for_the_command.sections.chaos).needs_wrappers()
-    report = checks.check(faults_of(tmp_path, "kill engine-1 at step 1", enable=False))
+    report = start_rules.check(faults_of(tmp_path, "kill engine-1 at step 1", enable=False))
     assert report.problems == []
     assert [w for w in report.warnings if "no effect with chaos.enable" in w]
 
@@ -286,13 +286,13 @@ def of_section(tmp_path: Path, *lines: str) -> Any:
 
 def test_faults_to_be_drawn(tmp_path: Path) -> None:
     good = of_section(tmp_path, "mtbf_s = 60.0", 'mtbf_faults = ["kill any trainer"]')
-    assert checks.check(good).problems == [] and job_faults.problems(good) == []
+    assert start_rules.check(good).problems == [] and job_faults.problems(good) == []
     for wrong, message in (
         (["mtbf_s = 60.0"], "has no effect with chaos.mtbf_faults = []"),
         (["mtbf_s = -1.0", 'mtbf_faults = ["kill serving"]'], "chaos.mtbf_s must not be negative"),
         (['mtbf_faults = ["kill serving"]'], "there is nothing to inject"),
     ):
-        problems = checks.check(of_section(tmp_path, *wrong)).problems
+        problems = start_rules.check(of_section(tmp_path, *wrong)).problems
         assert [p for p in problems if message in p], problems
     faults = ["kill serving at step 1", "kill engine-9", "kill any standby", "kill serving"]
     listed = ", ".join(f'"{f}"' for f in faults)

@@ -14,10 +14,9 @@ from torchtitan_rl_ft.cli.commands.check import WOULD_REFUSE
 from torchtitan_rl_ft.config.planning.model_sizes import size_of
 from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.job.preflight import host_check
-from torchtitan_rl_ft.job.preflight.checks import CheckReport
+from torchtitan_rl_ft.job.preflight.checks import busy_gpus
 from torchtitan_rl_ft.job.preflight.layout import ClusterLayout
 from torchtitan_rl_ft.job.preflight.node_facts import SurveyedNode
-from torchtitan_rl_ft.job.preflight.rows import busy_gpus
 from torchtitan_rl_ft.job.preflight.start import Command, Start
 from torchtitan_rl_ft.job.roles import supervisor
 from torchtitan_rl_ft.job.session import Session
@@ -61,7 +60,7 @@ def verdicts(*keys, **more):
 
 def test_both_commands_name_the_gpu_and_the_process(hold, monkeypatch, capsys):
     monkeypatch.setattr(supervisor, "run_job", lambda *_: 0)
-    monkeypatch.setattr(host_check, "gpu_report", lambda _: CheckReport([], []))
+    monkeypatch.setattr(host_check, "gpu_findings", lambda _: [])
     monkeypatch.setattr(busy_gpus, "WAIT_S", 0.0)
     hold([0, 0, FULL], (2, 4242, 23900, "ollama"))
     text = "other processes (pid 4242 ollama) hold 23.4 GiB of the 24.0 GiB of GPU 2, and trainer-0"

@@ -4,6 +4,7 @@ import contextlib
 import errno
 import json
 import os
+import pkgutil
 import re
 import shutil
 import socket
@@ -24,6 +25,7 @@ from torchtitan_rl_ft.cli.commands.evaluate import model as evaluated
 from torchtitan_rl_ft.config.derived.session_identity import frozen
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved, resolve
+from torchtitan_rl_ft.job import preflight
 from torchtitan_rl_ft.job.preflight import host_check
 from torchtitan_rl_ft.job.preflight.table import TABLE
 from torchtitan_rl_ft.job.roles import rollout, serving, supervisor
@@ -379,11 +381,23 @@ def test_a_new_run_and_a_session_that_fits_are_not_refused(scene, check, run):
     assert "would reuse the engines" in said and named == run(code=0) == []
 
 
-def test_rows_depend_only_on_earlier_rows():
-    names = [row.name for row in TABLE]
-    assert len(set(names)) == len(names) and set(INVALID) <= set(names)
-    for position, row in enumerate(TABLE):
-        assert set(row.after) <= set(names[:position]), row.name
+def test_checks_exist_and_depend_only_on_earlier_checks():
+    names = [check.name for check in TABLE]
+    assert set(INVALID) <= set(names)
+    for position, check in enumerate(TABLE):
+        assert callable(pkgutil.resolve_name(f"{preflight.__name__}.{check.function}"))
+        assert set(check.after) <= set(names[:position]) - set(names[position:]), check.function
+
+
+def test_every_rule_is_in_the_list():
+    """A function of `rules/` that takes a job and yields findings is listed, or called by name."""
+    listed = {check.function for check in TABLE}
+    folder = Path(preflight.__file__).parent
+    sources = "".join(path.read_text() for path in folder.rglob("*.py"))
+    for path in (folder / "rules").glob("*.py"):
+        for name in re.findall(r"^def ([a-z]\w*)\(job: CheckedJob\)", path.read_text(), re.M):
+            is_called = f"{path.stem}.{name}(" in sources or f"{path.stem} import {name}" in sources
+            assert f"rules.{path.stem}:{name}" in listed or is_called, f"{path.name}: {name}"
 
 
 def test_a_new_teacher_scores_sealed_batches_again_and_both_refuse_another_tokenizer(check, run):

@@ -8,6 +8,7 @@ from dataclasses import replace
 
 import pytest
 from inprocess_places import PretendRay
+from start_rules import check, said_by
 
 from torchtitan_rl_ft.base.exit_codes import Transient
 from torchtitan_rl_ft.base.host import network
@@ -23,10 +24,9 @@ from torchtitan_rl_ft.job.preflight import (
     storage,
     survey,
 )
-from torchtitan_rl_ft.job.preflight.checks import all_problems, all_warnings, check_trainer_host
 from torchtitan_rl_ft.job.preflight.layout import ClusterLayout
 from torchtitan_rl_ft.job.preflight.node_facts import SurveyedNode
-from torchtitan_rl_ft.job.preflight.rules.job import CheckedJob, Machine
+from torchtitan_rl_ft.job.preflight.rules.replica_groups import needed_gpus
 from torchtitan_rl_ft.models.tiny import make_tiny_model
 from torchtitan_rl_ft.supervisor.launchers import ray_cluster
 from torchtitan_rl_ft.supervisor.launchers.base import Needs
@@ -99,7 +99,7 @@ def test_every_role_gets_the_nodes_defaults_whatever_its_host_has(tmp_path, on_n
         members = [member("head"), member("a", 8, 8 * on_nodes)]
         decided = started_before(ClusterLayout.of(job(file="job.toml"), members, {}).resolved)
         role = Resolved.read("run").with_overrides([])
-        assert check_trainer_host(role) == []
+        assert said_by(needed_gpus, role) == []
     for resolved in (decided, role):
         assert resolved.get("fault_tolerance.process_group") == ("nccl" if on_nodes else "gloo")
         assert (resolved.get("activation_checkpoint.mode") == "full") == on_nodes
@@ -119,7 +119,7 @@ def test_a_job_that_needs_or_had_gpus_does_not_start_on_the_cpus_of_a_lone_head(
 
 def test_nccl_is_refused_on_logical_gpus():
     layout = ClusterLayout.of(job(file="qwen3_8b_math.toml"), [member("head", 8)], {})
-    assert "nccl needs GPUs" in check_trainer_host(layout.resolved)[0]
+    assert "nccl needs GPUs" in said_by(needed_gpus, layout.resolved)[0]
 
 
 def test_a_group_that_must_span_nodes_cannot_restart_in_process():
@@ -411,15 +411,15 @@ async def test_a_resume_uses_an_avoided_node_only_for_lack_of_room(room, nodes):
 
 
 @pytest.mark.parametrize(
-    ("launcher", "key", "check", "text"),
+    ("launcher", "key", "kind", "text"),
     [
-        ("ray", "exclude_nodes=gpu*", all_problems, "without patterns"),
-        ("ray", "health_command=a | b", all_problems, "without a shell"),
-        ("local", "health_command=true", all_problems, "only on Ray"),
-        ("local", "exclude_nodes=a", all_warnings, "this host alone"),
+        ("ray", "exclude_nodes=gpu*", "problems", "without patterns"),
+        ("ray", "health_command=a | b", "problems", "without a shell"),
+        ("local", "health_command=true", "problems", "only on Ray"),
+        ("local", "exclude_nodes=a", "warnings", "this host alone"),
     ],
 )
-def test_keys_for_bad_nodes_that_cannot_work_are_reported(launcher, key, check, text):
+def test_keys_for_bad_nodes_that_cannot_work_are_reported(launcher, key, kind, text):
     flags = [f"--cluster.launcher={launcher}", f"--cluster.{key}"]
-    checked = CheckedJob(resolve(["--job.config_file=rl_ft.toml", *flags]), Machine())
-    assert any(text in message for message in check(checked))
+    report = check(resolve(["--job.config_file=rl_ft.toml", *flags]))
+    assert any(text in message for message in getattr(report, kind))

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 from engine_commands import prepared
 from fake_gpus import with_gpus
+from start_rules import Report
 
 from torchtitan_rl_ft import cli
 from torchtitan_rl_ft.base.exit_codes import is_transient
@@ -113,16 +114,16 @@ def test_unusable_gpus_stop_every_command(
 def test_a_trial_that_hangs_is_transient(gpu_host, monkeypatch):
     gpu_host("import signal; signal.pause()")
     monkeypatch.setattr(host_check, "PROBE_TIMEOUT_S", 0.1)
-    (problem,) = host_check.gpu_report(job().sections).problems
+    (problem,) = Report.of(host_check.gpu_findings(job().sections)).problems
     assert "timed out" in problem and is_transient(problem)
 
 
 def test_an_old_card_counts_only_if_the_job_would_use_it(gpu_host):
     gpu_host("cuda.get_device_capability = lambda i: (6, 1) if i == 1 else (9, 0)")
-    (problem,) = host_check.gpu_report(job().sections).problems
+    (problem,) = Report.of(host_check.gpu_findings(job().sections)).problems
     assert "GPU 1 (Card 1, compute capability 6.1)" in problem
     assert "set CUDA_VISIBLE_DEVICES=0,2,3" in problem
-    assert host_check.gpu_report(job("--rollout.engines=1").sections).problems == []
+    assert Report.of(host_check.gpu_findings(job("--rollout.engines=1").sections)).problems == []
 
 
 @pytest.fixture
@@ -183,7 +184,7 @@ def test_the_probe_and_the_checks_have_the_same_minimum():
 @pytest.mark.parametrize("toolkit", [12, 13])
 def test_only_another_toolkit_gets_a_warning(gpu_host, toolkit):
     gpu_host("print('a banner')", toolkit=toolkit)
-    report = host_check.gpu_report(job().sections)
+    report = Report.of(host_check.gpu_findings(job().sections))
     assert report.problems == []
     assert ["to CUDA 12 and torch to CUDA 13" in w for w in report.warnings] == [True] * (
         toolkit < 13
@@ -192,7 +193,9 @@ def test_only_another_toolkit_gets_a_warning(gpu_host, toolkit):
 
 def test_the_engines_own_interpreter_is_tried_too(gpu_host):
     gpu_host()
-    (problem,) = host_check.gpu_report(job("--rollout.engine_python=false").sections).problems
+    (problem,) = Report.of(
+        host_check.gpu_findings(job("--rollout.engine_python=false").sections)
+    ).problems
     assert problem.startswith("with rollout.engine_python = 'false', the trial")
 
 
@@ -215,9 +218,9 @@ def test_colocated_engines_need_no_cuda_runtime_of_the_system(gpu_host, tmp_path
 def test_a_memory_saver_that_does_not_load_is_refused(gpu_host):
     gpu_host()
     sections = job("--rollout.placement=colocated").sections
-    assert host_check.gpu_report(sections).problems == []
+    assert Report.of(host_check.gpu_findings(sections)).problems == []
     Path("libcudart.so.13").touch()
-    (problem,) = host_check.gpu_report(sections).problems
+    (problem,) = Report.of(host_check.gpu_findings(sections)).problems
     assert "cannot load torch_memory_saver" in problem and "libcudart.so.13" in problem
 
 
@@ -264,7 +267,7 @@ def disk(monkeypatch):
 
     def report(free, *keys, total=1 << 40):
         monkeypatch.setattr(host_check, "disk_usage", lambda folder: (total, total - free, free))
-        return host_check.capacity_report(job("--training.steps=100", *keys), MODEL)
+        return Report.of(host_check.capacity_findings(job("--training.steps=100", *keys), MODEL))
 
     return report
 

@@ -11,7 +11,7 @@ from torchtitan_rl_ft.base.host.gpus import Gpu, assume_gpus
 from torchtitan_rl_ft.config.planning.model_sizes import policy_size
 from torchtitan_rl_ft.config.planning.step_time import step_time
 from torchtitan_rl_ft.config.resolve import resolve
-from torchtitan_rl_ft.job.preflight import table
+from torchtitan_rl_ft.job.preflight import runner
 from torchtitan_rl_ft.job.preflight.start import Command, Start
 from torchtitan_rl_ft.models.platform import fla_package
 from torchtitan_rl_ft.models.size import Recurrence
@@ -39,9 +39,9 @@ def test_who_warns(tmp_path, monkeypatch, variant, gpus, installed, warned):
         found = {
             start.command.name: finding
             for start in (Start(job, command) for command in Command)
-            for check in table.selected(start)
+            for check in runner.selected(start)
             if check.name == "kernels"
-            for finding in table.findings(start, check)
+            for finding in runner.findings(start, check)
         }
     assert set(found) == warned
     for finding in found.values():

@@ -6,7 +6,7 @@ import pytest
 
 from torchtitan_rl_ft import cli
 from torchtitan_rl_ft.config.resolve import resolve
-from torchtitan_rl_ft.job.preflight.rows import plugin_names
+from torchtitan_rl_ft.job.preflight.checks import plugin_names
 from torchtitan_rl_ft.job.preflight.start import Command, Start
 from torchtitan_rl_ft.job.roles import supervisor
 

@@ -1,13 +1,13 @@
 """What `debug.deterministic` sets, keeps and refuses before a job starts."""
 
 import pytest
+from start_rules import check
 
 from torchtitan_rl_ft.base.host.gpus import Gpu, assume_gpus
 from torchtitan_rl_ft.config.derived.start_state import CHECKPOINT_MARKER
 from torchtitan_rl_ft.config.planning.layout.choices import GROUPS, KEYS, MICRO_BATCH
 from torchtitan_rl_ft.config.resolve import resolve
-from torchtitan_rl_ft.job.preflight.checks import check
-from torchtitan_rl_ft.job.preflight.rows import settling
+from torchtitan_rl_ft.job.preflight.checks import settling
 from torchtitan_rl_ft.job.preflight.start import Command, Start
 from torchtitan_rl_ft.job.scaling import why_refused
 from torchtitan_rl_ft.models.tiny import make_tiny_model

@@ -11,7 +11,7 @@ from torchtitan_rl_ft.config.planning.model_sizes import policy_size
 from torchtitan_rl_ft.config.planning.step_time import StepTime
 from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.job.preflight import survey
-from torchtitan_rl_ft.job.preflight.rows import saving
+from torchtitan_rl_ft.job.preflight.checks import saving
 from torchtitan_rl_ft.job.preflight.start import Command, Start
 
 MIRROR = "--checkpoint.mirror=/mirror/run"

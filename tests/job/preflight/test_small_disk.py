@@ -12,7 +12,7 @@ from torchtitan_rl_ft.config.derived.retention import KEEP, limited_by_disk
 from torchtitan_rl_ft.config.planning.disk import disk_uses
 from torchtitan_rl_ft.config.resolve import Resolved, resolve
 from torchtitan_rl_ft.job.preflight import host_check
-from torchtitan_rl_ft.job.preflight.rows import host
+from torchtitan_rl_ft.job.preflight.checks import host
 from torchtitan_rl_ft.job.preflight.start import Command, Start
 from torchtitan_rl_ft.job.roles import rollout
 from torchtitan_rl_ft.journal.checkpoints import Marker, folder_name, write_marker

@@ -79,7 +79,7 @@ def test_the_teacher_must_end_a_reply_as_the_policy_does(check):
 
 def test_a_run_resumes_with_the_teacher_that_it_has(check, monkeypatch):
     end_with("teacher", "0", 3)
-    monkeypatch.setattr("torchtitan_rl_ft.job.preflight.checks.holds_run", lambda job: True)
+    monkeypatch.setattr("torchtitan_rl_ft.job.preflight.key_rules.holds_run", lambda job: True)
     assert "ends a reply with '0' (id 3)" in check(code=0)
 
 

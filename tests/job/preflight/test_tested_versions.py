@@ -17,7 +17,7 @@ from bootstrap import lock
 from torchtitan_rl_ft.base.exit_codes import ExitCode
 from torchtitan_rl_ft.base.host.ports import free_port
 from torchtitan_rl_ft.config.resolve import resolve
-from torchtitan_rl_ft.job.preflight import table
+from torchtitan_rl_ft.job.preflight import runner
 from torchtitan_rl_ft.job.preflight.start import Command, Start
 from torchtitan_rl_ft.models.platform import sglang_cpu, versions
 from torchtitan_rl_ft.models.platform.versions import LOCKED
@@ -44,11 +44,11 @@ def run_with(folder, *arguments):
     return subprocess.run(command, env=env, cwd=folder, capture_output=True, text=True)
 
 
-def found(row, command, *keys, quick=False):
-    """The verdicts and texts of one row of the checks, if `command` has that row."""
+def found(name, command, *keys, quick=False):
+    """The verdicts and texts of one check, if `command` runs it."""
     start = Start(resolve(["--job.config_file=rl_ft_debug.toml", *keys]), command, quick=quick)
-    rows = [check for check in table.selected(start) if check.name == row]
-    return [(f.ok, f.text) for check in rows for f in table.findings(start, check)]
+    checks = [check for check in runner.selected(start) if check.name == name]
+    return [(f.ok, f.text) for check in checks for f in runner.findings(start, check)]
 
 
 # The table

@@ -7,6 +7,7 @@ from types import SimpleNamespace
 import pytest
 from inprocess_places import PretendRay
 from null_gpu import models
+from start_rules import Report
 
 from torchtitan_rl_ft.base.host.gpus import Gpu
 from torchtitan_rl_ft.config.planning.cluster_placement import spread
@@ -52,7 +53,7 @@ class Large:
             return SimpleNamespace(node=SimpleNamespace(name=name, address="127.0.0.1"), call=call)
 
         probes = [probe(host.name) for host in self.plan.hosts]
-        return await weight_nodes.report(self.job, self.plan, probes)
+        return Report.of(await weight_nodes.findings(self.job, self.plan, probes))
 
 
 @pytest.fixture

@@ -4,11 +4,11 @@ import json
 
 import pytest
 from data_files import jsonl, pairs, source, turn, write
+from start_rules import check_inputs
 
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.config.sections import DataSection, RLSection
-from torchtitan_rl_ft.job.preflight.checks import check_inputs
 from torchtitan_rl_ft.models.tiny import tiny_tokenizer
 from torchtitan_rl_ft.task.data.prompt_source import DatasetSource
 from torchtitan_rl_ft.task.plugins.protocols import PluginContext

@@ -22,7 +22,7 @@ from torchtitan_rl_ft import run_python
 from torchtitan_rl_ft.base.host import oom_kills
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import resolve
-from torchtitan_rl_ft.job.preflight.rows import sandbox as row
+from torchtitan_rl_ft.job.preflight.checks import host as host_checks
 from torchtitan_rl_ft.job.preflight.start import Command, Start
 from torchtitan_rl_ft.task.data.code_tests import Scripts
 from torchtitan_rl_ft.task.plugins.failures import always_waits
@@ -320,13 +320,13 @@ def test_the_users_timeout_holds_or_is_refused():
     assert call_timeout_s(resolve(["--rl.reward_timeout_s=250"])) == 250
     start = Start(resolve(["--rl.reward=code", "--rl.reward_timeout_s=30"]), Command.RUN)
     with pytest.raises(ConfigError, match="= 30 is too short.*raise it to 200"):
-        list(row.findings(start))
+        list(host_checks.sandbox(start))
 
 
 @pytest.mark.parametrize("bwrap", ["", "echo 'bwrap: no namespaces' >&2; exit 1"])
 async def test_a_host_without_a_sandbox(tmp_path, monkeypatch, bwrap):
     def found(command, *keys):
-        return [(f.ok, f.text) for f in row.findings(Start(resolve([*keys]), command))]
+        return [(f.ok, f.text) for f in host_checks.sandbox(Start(resolve([*keys]), command))]
 
     assert found(Command.DOCTOR)[0][0] is True
     monkeypatch.setattr(sandbox, "landlock_abi", lambda: 0)

@@ -14,6 +14,7 @@ import numpy as np
 import pytest
 import torch
 from safetensors.torch import load_file
+from start_rules import check
 from transformers import AutoModelForCausalLM, AutoTokenizer
 from upgrade.harness import unpack
 
@@ -22,7 +23,6 @@ from torchtitan_rl_ft.config.loading.command_line import Override
 from torchtitan_rl_ft.config.resolve import Resolved, resolve
 from torchtitan_rl_ft.job import setup as job
 from torchtitan_rl_ft.job.model_identity import record_model
-from torchtitan_rl_ft.job.preflight.checks import check
 from torchtitan_rl_ft.models.tiny import make_tiny_model
 from torchtitan_rl_ft.weights.export.adapters import write_adapter
 from torchtitan_rl_ft.weights.export.checkpoint import export_checkpoint

@@ -25,9 +25,9 @@ from torchtitan_rl_ft.config.planning.step_time import (
 )
 from torchtitan_rl_ft.config.planning.text import itemized, render
 from torchtitan_rl_ft.config.resolve import Resolved
-from torchtitan_rl_ft.job.preflight import table
-from torchtitan_rl_ft.job.preflight.findings import Finding
-from torchtitan_rl_ft.job.preflight.host_check import capacity_report
+from torchtitan_rl_ft.job.preflight import runner
+from torchtitan_rl_ft.job.preflight.findings import FACT, REFUSAL, WARNING, Finding, texts
+from torchtitan_rl_ft.job.preflight.host_check import capacity_findings
 from torchtitan_rl_ft.job.preflight.start import Start
 from torchtitan_rl_ft.job.transport import KEY as TRANSPORT
 from torchtitan_rl_ft.models.size import ModelSize
@@ -64,19 +64,19 @@ def main(start: Start, say: Callable[[str], None], *, all_keys: bool = False) ->
     errors: list[str] = []
     refusals: list[str] = []
     given, unsettled = start.job, False
-    for check in table.selected(start):
+    for check in runner.selected(start):
         # Described nodes keep their GPUs, whether the job uses them or not.
         on_cpu = not start.job.sections.job.use_gpus and check.name != "cluster"
         with assume_gpus([] if on_cpu else visible_gpus()):
-            if check.name == "advice" and not unsettled:
+            if check.name == "choices" and not unsettled:
                 _show_keys(start.job, say, all_keys)
             planned = check.name == "memory" and start.failed.isdisjoint(check.after)
             if planned:
                 say(_plan_text(start))
-            for finding in table.findings(start, check):
-                if finding.ok:
+            for finding in runner.findings(start, check):
+                if finding.severity is FACT:
                     say(finding.text)
-                elif finding.ok is None:
+                elif finding.severity is WARNING:
                     start.warnings.add(finding.text)
                 elif _is_error(start, given, finding):
                     errors.append(finding.text)
@@ -100,7 +100,7 @@ def _is_error(start: Start, given: Resolved, refusal: Finding) -> bool:
     """Whether a refusal makes `check` fail. Scripts rely on it passing all others."""
     if refusal.name == "disk":  # room for a fallback to the disk transport does not count
         as_given = start.job.with_choice(TRANSPORT, given.get(TRANSPORT), "as configured")
-        if not capacity_report(as_given, start.size).problems:
+        if not texts(capacity_findings(as_given, start.size), REFUSAL):
             return False
     if refusal.name in ("CUDA", "disk"):
         return start.has_model and "trainers" not in start.failed  # the job is meant for this host

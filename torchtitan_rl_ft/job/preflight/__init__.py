@@ -1,9 +1,10 @@
 """Checks a job, its folder and its host or cluster, for `preview`, `check`, `doctor` and `run`.
 
-table.py          all start checks, in order; most are defined in rows/
-start.py          a check's input; findings.py has its output
+table.py          the list of all start checks; runner.py runs them
+findings.py       what a check yields
+checks/           the checks that take a `Start` (start.py)
+rules/            the checks that take only the job's values; key_rules.py applies them
 startup.py        what `run` does between the checks
-checks.py         the rules on a job's values, which are defined in rules/
 auto_layout.py    gives the planner of a layout its inputs
 inputs.py         opens the data, the reward and the environment
 host_check.py     a host's GPUs, disk and limits

@@ -31,9 +31,7 @@ from torchtitan_rl_ft.config.planning.layout.search import Search
 from torchtitan_rl_ft.config.planning.layout.summary import machine, summary
 from torchtitan_rl_ft.config.planning.memory_changes import must_offload
 from torchtitan_rl_ft.config.resolve import Resolved
-from torchtitan_rl_ft.job.preflight.checks import all_problems
-from torchtitan_rl_ft.job.preflight.rules import cluster, groups, recovery, replica_groups, sizes
-from torchtitan_rl_ft.job.preflight.rules.job import CheckedJob, Machine
+from torchtitan_rl_ft.job.preflight import key_rules
 from torchtitan_rl_ft.job.session import Session
 from torchtitan_rl_ft.models.architecture import Architecture
 from torchtitan_rl_ft.models.families import read_architecture
@@ -41,19 +39,6 @@ from torchtitan_rl_ft.models.files import carried_parameters
 from torchtitan_rl_ft.models.hf_config import ModelConfigError
 from torchtitan_rl_ft.models.size import ModelSize
 from torchtitan_rl_ft.models.tower_size import TowerSize, read_tower
-
-LAYOUT_RULES = (
-    replica_groups.replica_groups,
-    sizes.parallelism,
-    sizes.expert_parallelism,
-    groups.min_engines,
-    groups.engine_gpus,
-    groups.placement,
-    cluster.on_ray,
-    recovery.standby_trainers,
-    recovery.numeric_guards,
-)
-"""The rules that some layouts of a job break, and others do not."""
 
 
 @dataclass(frozen=True)
@@ -120,9 +105,8 @@ class Planner:
         return replace(size, adapter=lora.parameters if lora else 0, image_bytes=self.image_bytes)
 
     def _problems(self, job: Resolved) -> Iterator[str]:
-        checked = CheckedJob(job, Machine())
-        for rule in LAYOUT_RULES:
-            yield from rule(checked)
+        for finding in key_rules.layout_problems(job):
+            yield finding.text
         try:
             if self.model is not None:
                 check_experts(job, self.model.experts, self.model.hidden_dim)
@@ -131,7 +115,7 @@ class Planner:
 
 
 def _is_valid(job: Resolved) -> bool:
-    return not all_problems(CheckedJob(job, Machine()))
+    return not key_rules.problems(job)
 
 
 def _afresh(search: Search) -> Chosen:

@@ -17,12 +17,19 @@ from torchtitan_rl_ft.config.derived.command import argv_of
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.planning.cluster_plan import ClusterPlan
 from torchtitan_rl_ft.config.resolve import Resolved
-from torchtitan_rl_ft.job.preflight import checks
+from torchtitan_rl_ft.job.preflight import key_rules
 from torchtitan_rl_ft.job.preflight.auto_layout import Planner
+from torchtitan_rl_ft.job.preflight.checks import keys
 from torchtitan_rl_ft.job.preflight.connection import connect, require_extra
-from torchtitan_rl_ft.job.preflight.findings import Finding, fact
-from torchtitan_rl_ft.job.preflight.rows import keys
-from torchtitan_rl_ft.job.preflight.start import Command, Start
+from torchtitan_rl_ft.job.preflight.findings import (
+    FACT,
+    WARNING,
+    Finding,
+    fact,
+)
+from torchtitan_rl_ft.job.preflight.rules.replica_groups import needed_gpus
+from torchtitan_rl_ft.job.preflight.start import Start
+from torchtitan_rl_ft.job.preflight.table import Command
 from torchtitan_rl_ft.job.session import Session
 from torchtitan_rl_ft.supervisor import autoscaling
 
@@ -80,14 +87,16 @@ def findings(start: Start) -> Iterator[Finding]:
     if found.layout is not None:
         start.cluster, start.job = found.layout, found.layout.resolved
         if (chosen := found.layout.chosen) and chosen.fits:
-            yield Finding("layout", True, chosen.text)
+            yield Finding("layout", FACT, chosen.text)
         # The nodes may have changed values. `run` has already looked for the input files.
-        yield from keys.rules(replace(start, command=Command.CHECK))
+        yield from key_rules.problems(start.job)
+        yield from keys.extra_rules(start)
         if start.command is not Command.CHECK:  # which has this check still to come
-            yield from (Finding("trainers", False, p) for p in checks.check_trainer_host(start.job))
+            for finding in needed_gpus(start.for_rules):
+                yield replace(finding, name="trainers")
     if start.is_real:
         yield from map(fact, start.job.notable)
-    yield from (Finding("placement", None, text) for text in found.warnings)
+    yield from (Finding("placement", WARNING, text) for text in found.warnings)
 
 
 def _survey_for(start: Start) -> Survey:

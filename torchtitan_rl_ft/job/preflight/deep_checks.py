@@ -1,6 +1,6 @@
 """Checks that need TorchTitan: they build its trainer config, and the model on the meta device.
 
-Imports torch; `torchtitan check` calls it after the rules of `checks.py` have passed.
+Imports torch; `torchtitan check` calls it after the rules on the keys have passed.
 """
 
 from __future__ import annotations

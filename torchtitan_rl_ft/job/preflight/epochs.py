@@ -8,7 +8,7 @@ from torchtitan_rl_ft.config.derived.windows import groups_per_batch
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.origins import Source
 from torchtitan_rl_ft.config.resolve import Resolved
-from torchtitan_rl_ft.job.preflight import checks
+from torchtitan_rl_ft.job.preflight import key_rules
 from torchtitan_rl_ft.job.preflight.inputs import opened
 from torchtitan_rl_ft.rollout.input_checks import Warn
 from torchtitan_rl_ft.task.data.records import DataNotFound
@@ -20,7 +20,9 @@ def with_steps(job: Resolved, warn: Warn, *, starting: bool = False) -> Resolved
     """Unless the job is `starting`, its data may be on another host. Raises ConfigError."""
     rl = job.sections.rl
     batch = groups_per_batch(rl, job.sections.fault_tolerance)
-    if not rl.epochs or batch < 1 or checks.check_inputs(job).problems:  # the caller reports these
+    if (
+        not rl.epochs or batch < 1 or not key_rules.can_open_inputs(job)
+    ):  # later checks report these
         return job
     try:
         with opened(job, may_be_missing=True) as inputs:

@@ -31,7 +31,12 @@ from torchtitan_rl_ft.config.planning.text import amount, itemized
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.sections import Sections
 from torchtitan_rl_ft.job.preflight import old_gpus
-from torchtitan_rl_ft.job.preflight.checks import CheckReport
+from torchtitan_rl_ft.job.preflight.findings import (
+    WARNING,
+    Finding,
+    refusal,
+    warning,
+)
 from torchtitan_rl_ft.models.platform import versions
 from torchtitan_rl_ft.models.size import ModelSize
 from torchtitan_rl_ft.serving.engines import environment
@@ -40,7 +45,7 @@ PROBE_TIMEOUT_S = 300.0
 """Importing torch from shared storage can take minutes."""
 
 GPU_CHECK_S = 3 * PROBE_TIMEOUT_S
-"""`gpu_report` returns within this time."""
+"""`gpu_findings` returns within this time."""
 
 OTHER_FILES = 256
 """An allowance for a role's logs, pipes and control connections."""
@@ -53,14 +58,14 @@ _BAD_INSTALLATION = re.compile(
 _NAMES_A_GPU = re.compile(r"\d+$|GPU-|MIG-")
 
 
-def gpu_report(sections: Sections, offered: int | None = None) -> CheckReport:
+def gpu_findings(sections: Sections, offered: int | None = None) -> list[Finding]:
     """Whether trainers and engines can use this host's visible GPUs, if there are any. On a node,
     `offered` is the number that Ray may give to roles."""
     if not visible_gpus():
-        return CheckReport([], [])
+        return []
     plan, python = JobPlan.of(sections), sections.rollout.engine_python
     has_engines = plan.count("engine") > 0
-    trial, warning = Trial(), None
+    trial = Trial()
     if plan.trains and (python or not has_engines):
         trial = _probe(sys.executable, takes_turns=False)
     if has_engines and not trial.problem:
@@ -71,8 +76,10 @@ def gpu_report(sections: Sections, offered: int | None = None) -> CheckReport:
     problem = old_gpus.problem(trial.models, sections, offered) or trial.problem
     if has_engines and not (python or problem):
         problem = environment.host_problem(python)
-        warning = environment.toolkit_warning(trial.cuda) if trial.cuda and not problem else None
-    return CheckReport([problem] if problem else [], [warning] if warning else [])
+        toolkit = environment.toolkit_warning(trial.cuda) if trial.cuda and not problem else None
+        if toolkit:
+            return [Finding("toolkit", WARNING, toolkit)]
+    return [refusal(problem)] if problem else []
 
 
 def engine_host_problem(python: str) -> str | None:
@@ -121,7 +128,7 @@ def _probe(python: str, *, takes_turns: bool) -> Trial:
 
 
 def old_gpu_problem(sections: Sections, offered: int | None = None) -> str | None:
-    """The part of `gpu_report` that names old GPUs. On most hosts it only asks the driver, and if
+    """The part of `gpu_findings` that names old GPUs. On most hosts it only asks the driver, and if
     that does not say, it finds nothing."""
     gpus = visible_gpus()
     if not any(gpu.uuid for gpu in gpus):
@@ -197,9 +204,11 @@ def within_disk(job: Resolved, model: ModelSize | None) -> Resolved:
     return chosen
 
 
-def capacity_report(job: Resolved, model: ModelSize | None) -> CheckReport:
+def capacity_findings(job: Resolved, model: ModelSize | None) -> Iterator[Finding]:
     """Whether the job has enough disk space and open files."""
-    report = CheckReport([], [warning] if (warning := open_files_warning(job)) else [])
+    too_few_files = open_files_warning(job)
+    if too_few_files:
+        yield warning(too_few_files)
     for disk in _volumes(job, model):
         uses, folder = disk.uses, _existing(disk.uses[0].folder)
         if not (run := job.run_folder.path).exists() and uses[0].folder.is_relative_to(run):
@@ -213,14 +222,13 @@ def capacity_report(job: Resolved, model: ModelSize | None) -> CheckReport:
             remedy += ", or raise recovery.keep_every_nth_checkpoint"
         if sum(use.least for use in uses) > disk.room:
             needs = itemized({use.name: use.least for use in uses})
-            report.problems.append(f"the disk must hold at least {needs}, but {room}: {remedy}")
+            yield refusal(f"the disk must hold at least {needs}, but {room}: {remedy}")
         elif disk.most > disk.room:
             needs = itemized({use.name: use.most for use in uses})
-            report.warnings.append(
+            yield warning(
                 f"the disk may have to hold {needs}, but {room}: {remedy}; a shorter "
                 "checkpoint.interval keeps fewer batches"
             )
-    return report
 
 
 def _volumes(job: Resolved, model: ModelSize | None) -> Iterator[_Volume]:

@@ -14,8 +14,7 @@ from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.origins import Source
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.schema.titan_markers import LENGTH_MULTIPLE
-from torchtitan_rl_ft.job.preflight import checks
-from torchtitan_rl_ft.job.preflight.rules.job import CheckedJob, Machine
+from torchtitan_rl_ft.job.preflight import key_rules
 from torchtitan_rl_ft.models.hf_config import ModelConfigError, read_hf_config
 from torchtitan_rl_ft.models.served_model import context_length
 
@@ -39,7 +38,7 @@ def with_room_for_prompts(job: Resolved, *, joins: bool) -> Resolved:
                 return job
         if (tokens := _needed(job)) > job.get(KEY):
             raised = job.with_prompt_limit(tokens, "room for the longest prompt that fits")
-            before, after = (checks.all_problems(CheckedJob(j, Machine())) for j in (job, raised))
+            before, after = key_rules.problems(job), key_rules.problems(raised)
             if len(after) <= len(before):  # another key may rule out longer samples
                 return raised
     return job
@@ -55,7 +54,7 @@ def _needed(job: Resolved) -> int:
     room = job.with_prompt_limit(sys.maxsize // 2, "").get(KEY)
     if room == rollout.max_prompt_tokens or (added and job.origins[KEY].source is Source.CHOSEN):
         return 0
-    if checks.check_inputs(job).problems:  # a later check reports them
+    if not key_rules.can_open_inputs(job):  # a later check says why
         return 0
     with opened(job, may_be_missing=True) as inputs:
         if inputs.stand_in:

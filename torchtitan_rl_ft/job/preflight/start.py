@@ -7,8 +7,7 @@ import functools
 import os
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field, replace
-from enum import Flag, auto
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 import psutil
 
@@ -17,6 +16,7 @@ from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.planning.job_plan import JobPlan
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.job.preflight.rules.job import CheckedJob, Machine
+from torchtitan_rl_ft.job.preflight.table import Command
 from torchtitan_rl_ft.job.start_warnings import StartWarnings
 from torchtitan_rl_ft.models.hub import is_hub_name
 
@@ -27,17 +27,6 @@ if TYPE_CHECKING:
     from torchtitan_rl_ft.models.size import ModelSize
     from torchtitan_rl_ft.task.plugins.sources import Sources
     from torchtitan_rl_ft.weights.transports.choice import TransportChoice
-
-T = TypeVar("T", "ModelSize", "Planner")
-
-
-class Command(Flag):
-    PREVIEW = auto()
-    CHECK = auto()
-    DOCTOR = auto()
-    RUN = auto()
-    ROLE = auto()
-    """`run --role`, started by hand."""
 
 
 @dataclass
@@ -107,7 +96,7 @@ class Start:
     def host_bytes(self) -> int | None:
         return psutil.virtual_memory().total if self.this_host else None
 
-    def with_images(self, model: T) -> T:
+    def with_images[T: (ModelSize, Planner)](self, model: T) -> T:
         """Add the size of the data's images. Only a model that can see them opens the data."""
         return replace(model, image_bytes=self._image_bytes) if model.tower else model
 

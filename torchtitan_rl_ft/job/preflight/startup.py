@@ -9,7 +9,7 @@ from torchtitan_rl_ft.base.host.unread_output import ignore_broken_pipe
 from torchtitan_rl_ft.config.planning.model_sizes import policy_size
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.job import completion, setup, transport
-from torchtitan_rl_ft.job.preflight import cluster, table
+from torchtitan_rl_ft.job.preflight import cluster, runner
 from torchtitan_rl_ft.job.preflight.devices import settle_device
 from torchtitan_rl_ft.job.preflight.start import Start
 from torchtitan_rl_ft.job.preflight.table import Need
@@ -24,9 +24,9 @@ def admit(start: Start, stack: contextlib.ExitStack) -> Resolved | None:
     Raises OSError, or ConfigError after which an earlier run's files are as they were.
     """
     job = start.job
-    table.require(start, Need.FOLDER)
+    runner.require(start, Need.FOLDER)
     with setup.model_on_trial(job):
-        table.require(start, Need.MODEL)
+        runner.require(start, Need.MODEL)
     if completion.nothing_left(job, start.mirrored):
         return None
     start.size = (size := policy_size(job)) and start.with_images(size)
@@ -37,7 +37,7 @@ def admit(start: Start, stack: contextlib.ExitStack) -> Resolved | None:
     elif start.session_lost and (session := Session(job)).idle():
         session.discard()
     transport.reclaim_memory(job)
-    table.require(start, Need.NODES)
+    runner.require(start, Need.NODES)
     if on_ray:
         cluster.write_plan(start)
     choice = start.transport

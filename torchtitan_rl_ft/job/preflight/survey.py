@@ -26,7 +26,7 @@ from torchtitan_rl_ft.job.preflight import (
 )
 from torchtitan_rl_ft.job.preflight.auto_layout import Planner
 from torchtitan_rl_ft.job.preflight.connection import require_extra
-from torchtitan_rl_ft.job.preflight.findings import Finding
+from torchtitan_rl_ft.job.preflight.findings import FACT, REFUSAL, WARNING, Finding, Severity, texts
 from torchtitan_rl_ft.job.preflight.layout import ClusterLayout
 from torchtitan_rl_ft.job.preflight.node_facts import SurveyedNode
 from torchtitan_rl_ft.job.preflight.probes import (
@@ -82,9 +82,9 @@ class Survey:
         if self.layout is not None:
             names = [member.node.name for member in self.layout.members]
             nodes = counted(len(names), "node")
-            yield Finding("cluster", True, f"{nodes}: {listed(names)}")
+            yield Finding("cluster", FACT, f"{nodes}: {listed(names)}")
         for name, problem in self.problems.items():
-            yield Finding(name, problem is None, problem or PASSED[name])
+            yield Finding(name, FACT if problem is None else REFUSAL, problem or PASSED[name])
 
 
 class Surveyor:
@@ -247,20 +247,27 @@ class Surveyor:
             return problem
         if layout.plan is None:  # the check of the room refuses the job
             return None
-        report = await weight_nodes.report(resolved, layout.plan, probes)
-        survey.warnings += report.warnings
-        return next(iter(report.problems), None)
+        found = await weight_nodes.findings(resolved, layout.plan, probes)
+        survey.warnings += texts(found, WARNING)
+        return next(iter(texts(found, REFUSAL)), None)
 
     async def _try_gpus(self, survey: Survey, probes: Sequence[NodeProbe]) -> str | None:
         sections, extra_s = self._resolved.sections, host_check.GPU_CHECK_S
         calls = (
-            probe.call(host_check.gpu_report, sections, _offered(probe.node), extra_s=extra_s)
+            probe.call(host_check.gpu_findings, sections, _offered(probe.node), extra_s=extra_s)
             for probe in probes
         )
         found = list(zip(probes, await asyncio.gather(*calls), strict=True))
-        if warning := first_problem((p.node.name, text) for p, r in found for text in r.warnings):
-            survey.warnings.append(warning)
-        return first_problem((p.node.name, text) for p, r in found for text in r.problems)
+
+        def first(severity: Severity) -> str | None:
+            return first_problem(
+                (probe.node.name, text) for probe, own in found for text in texts(own, severity)
+            )
+
+        toolkit = first(WARNING)
+        if toolkit:
+            survey.warnings.append(toolkit)
+        return first(REFUSAL)
 
 
 async def old_gpu_problem(job: Resolved, cluster: Any) -> str | None:

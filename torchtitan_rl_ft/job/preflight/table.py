@@ -1,40 +1,37 @@
-"""The start checks, in order. `preview`, `check`, `doctor` and `run` each select rows.
+"""The list of all start checks, in order. `runner.py` runs them.
 
-A check yields findings, or raises ConfigError to refuse the job. It leaves the run folder as it is.
-A row for CHECK alone predicts what `run` or a role finds by acting, such as by taking a lock, and
-takes its words from that code. A refusal whose text is `Transient` may pass by itself. If all
-refusals are, the command exits with 1 instead of 2.
+A check is a function that yields findings, or raises ConfigError to refuse the job. It leaves the
+run folder as it is. A check for CHECK alone predicts what `run` or a role finds by acting, such as
+by taking a lock, and takes its words from that code. A refusal whose text is `Transient` may pass
+by itself. If all refusals are, the command exits with 1 instead of 2.
+
+The list names its functions instead of importing them, because some checks consult it: the planner
+tries the rules on each layout that it considers.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
-from dataclasses import dataclass, replace
-from enum import Enum, auto
+import pkgutil
+from collections.abc import Iterable
+from dataclasses import dataclass
+from enum import Enum, Flag, auto
 
-from torchtitan_rl_ft.config.errors import ConfigError
-from torchtitan_rl_ft.job.preflight import cluster
-from torchtitan_rl_ft.job.preflight.findings import Finding, refusal
-from torchtitan_rl_ft.job.preflight.rows import (
-    busy_gpus,
-    drafts,
-    home,
-    host,
-    initial_weights,
-    kernels,
-    keys,
-    libraries,
-    mirror,
-    model_and_data,
-    plugin_names,
-    run_folder,
-    sandbox,
-    saving,
-    settling,
-    sharding,
-    teacher,
-)
-from torchtitan_rl_ft.job.preflight.start import Command, Start
+from torchtitan_rl_ft.job.preflight.findings import Finding
+
+
+class Command(Flag):
+    """Who runs a check."""
+
+    PREVIEW = auto()
+    CHECK = auto()
+    DOCTOR = auto()
+    RUN = auto()
+    ROLE = auto()
+    """`run --role`, started by hand."""
+
+    RAY_DOCTOR = auto()
+    """`doctor` for a job on Ray, which it cannot examine unless all keys are valid. It runs these
+    checks besides those of DOCTOR."""
 
 
 class Need(Enum):
@@ -55,12 +52,18 @@ class Need(Enum):
 
 @dataclass(frozen=True)
 class Check:
+    """A check whose function takes a `Start`, in which it may also settle values."""
+
     name: str
-    find: Callable[[Start], Iterable[Finding] | None]
+    """`doctor` shows it, and `after` refers to it. Several rules may share one."""
+
+    function: str
+    """As "module:function", from this folder."""
+
     commands: Command
     needs: Need = Need.JOB
     after: tuple[str, ...] = ("keys",)
-    """It is skipped if one of these checks has failed."""
+    """It is skipped if a check with one of these names has failed."""
 
     slow: bool = False
     """Skipped by `check --quick`, and by a `run` that is already refused."""
@@ -68,112 +71,199 @@ class Check:
     here: bool = False
     """It is about this host, so a plan for another one skips it."""
 
+    def find(self, subject: object) -> Iterable[Finding]:
+        """Call the check's function. One that only raises or settles values may return None."""
+        return pkgutil.resolve_name(f"{__package__}.{self.function}")(subject) or ()
 
-PREVIEW, CHECK, DOCTOR, RUN, ROLE = Command
+
+@dataclass(frozen=True)
+class Rule(Check):
+    """A check whose function takes a `CheckedJob`. It changes nothing and imports no torch, so
+    other checks can try it on values that they only consider."""
+
+    of_layout: bool = False
+    """Some layouts of a job break it and others do not, so the planner tries it on each."""
+
+    of_training: bool = False
+    """It applies only to a job that has trainers."""
+
+
+PREVIEW, CHECK, DOCTOR, RUN, ROLE, RAY_DOCTOR = Command
 JOB, FOLDER, MODEL, NODES = Need
 BOTH = CHECK | RUN
+STARTS = BOTH | ROLE
+
+KEYS, MISTAKES, WARNINGS = "keys", "mistakes", "warnings"
+"""The names of the rules that find refusals, mistakes and warnings."""
+
+
+def _keys(function: str, also: Command = STARTS, *, of_layout: bool = False) -> Rule:
+    commands = STARTS | RAY_DOCTOR | also
+    return Rule(KEYS, f"rules.{function}", commands, after=("layout",), of_layout=of_layout)
+
+
+def _warnings(function: str, also: Command = STARTS) -> Rule:
+    return Rule(WARNINGS, f"rules.{function}", STARTS | also, after=("layout",))
+
+
+def _mistakes(function: str, also: Command = STARTS, *, of_training: bool = False) -> Rule:
+    # A run in the mirror may already have a mistake.
+    after = ("URLs", KEYS, "mirror")
+    return Rule(MISTAKES, f"rules.{function}", STARTS | also, after=after, of_training=of_training)
+
 
 TABLE = (
-    Check("URLs", keys.urls, PREVIEW | BOTH | DOCTOR | ROLE, after=()),
-    Check("objects", keys.script_objects, PREVIEW | BOTH | ROLE, after=("URLs",)),
-    Check("input keys", keys.input_rules, PREVIEW, after=()),
+    Check("URLs", "checks.keys:urls", STARTS | PREVIEW | DOCTOR, after=()),
+    Check("objects", "checks.keys:script_objects", STARTS | PREVIEW, after=("URLs",)),
     # Later checks download files, so all of them depend on this one, most through the layout.
-    Check("GPU models", host.gpu_models, BOTH | DOCTOR, after=(), slow=True, here=True),
+    Check("GPU models", "checks.host:gpu_models", BOTH | DOCTOR, after=(), slow=True, here=True),
+    # Settle the values that follow from the data and the machine.
     Check(
         "prompt limit",
-        settling.prompt_limit,
-        PREVIEW | BOTH | ROLE,
+        "checks.settling:prompt_limit",
+        STARTS | PREVIEW,
         after=("URLs", "objects", "GPU models"),
     ),
-    Check("layout", settling.layout, BOTH | DOCTOR | ROLE, after=("GPU models",)),
-    Check("steps", settling.steps, PREVIEW | BOTH | ROLE, after=("URLs", "layout")),
-    Check("keys", keys.rules, BOTH | DOCTOR | ROLE, after=("layout",)),
-    Check("plug-ins", plugin_names.findings, RUN, after=("URLs", "keys")),
-    Check("cluster", cluster.findings, BOTH | DOCTOR, NODES, after=("URLs", "keys")),
-    Check("old cluster", cluster.of_session, CHECK, NODES, after=("cluster",), here=True),
-    Check("advice", keys.advice, BOTH | ROLE, after=("layout",)),
-    Check("libraries", libraries.installed, BOTH | ROLE, here=True),
-    Check("interpreter", libraries.engine_python, BOTH | DOCTOR, here=True),
-    Check("external", libraries.external_engines, CHECK | DOCTOR, slow=True, here=True),
-    Check("GPUs", host.gpu_count, BOTH | ROLE, after=("keys", "cluster")),
-    Check("trainers", host.process_group, BOTH | ROLE),
-    Check("drafts", drafts.findings, BOTH),
-    Check("model", model_and_data.build, CHECK, after=("URLs", "keys"), slow=True),
-    Check("sharding", sharding.engines, BOTH, NODES, after=("keys", "cluster")),
-    Check("memory", host.memory, BOTH, NODES, after=("GPUs", "model")),
-    Check("saving", saving.findings, BOTH, NODES, after=("GPUs", "model")),
-    Check("kernels", kernels.recurrent_layers, BOTH | DOCTOR, NODES, after=("cluster", "model")),
-    Check("CUDA", host.cuda, BOTH | DOCTOR, after=("keys", "GPU models"), slow=True, here=True),
-    Check("home", home.findings, BOTH | DOCTOR, after=(), here=True),
-    Check("sandbox", sandbox.findings, BOTH | DOCTOR, here=True),
-    Check("writable", run_folder.writable, CHECK, FOLDER, after=("URLs",), here=True),
-    Check("lock", run_folder.lock, CHECK, FOLDER, after=("URLs", "writable")),
-    Check("checkpoints", run_folder.checkpoint_folder, BOTH, FOLDER, after=("lock",), here=True),
-    Check("mirror", mirror.mirror, BOTH | ROLE, after=("URLs", "keys"), slow=True, here=True),
-    Check("mistakes", keys.mistakes, BOTH | ROLE, after=("URLs", "keys", "mirror")),
-    Check("imports", keys.moved_imports, PREVIEW | BOTH | ROLE, after=("objects", "mistakes")),
-    Check("initial", initial_weights.exists, BOTH | ROLE, after=("keys", "mirror"), here=True),
-    Check("earlier run", run_folder.earlier_run, BOTH, FOLDER, after=("lock",)),
-    Check("model files", model_and_data.files, CHECK, MODEL, after=("URLs", "keys")),
-    Check("teacher", teacher.fits_policy, BOTH, MODEL, after=("keys", "model files")),
-    Check("KL reference", model_and_data.reference, BOTH, MODEL, after=("keys", "model files")),
-    Check("initial model", initial_weights.fits_model, BOTH, MODEL, after=("initial",), slow=True),
-    Check("resume", run_folder.resume, BOTH, MODEL, after=("earlier run", "model files")),
-    Check("dumps", model_and_data.dumps, BOTH, MODEL, after=("model files",), slow=True),
-    Check("session", run_folder.session, BOTH, NODES, after=("earlier run", "cluster"), here=True),
-    Check("busy GPUs", busy_gpus.findings, BOTH, NODES, after=("memory", "session"), here=True),
-    Check("transport", host.transport, BOTH, NODES, after=("cluster",), slow=True, here=True),
-    Check("disk", host.capacity, BOTH, NODES, after=("cluster",), slow=True, here=True),
-    Check("serving", host.serving, CHECK, slow=True, here=True),
-    Check("trainer start", host.trainer, CHECK, here=True),
-    Check("data", model_and_data.data, BOTH, after=("keys", "objects", "steps"), slow=True),
-    Check("Ray", cluster.connects, RUN, slow=True),
+    Check("layout", "checks.settling:layout", STARTS | DOCTOR, after=("GPU models",)),
+    Check("steps", "checks.settling:steps", STARTS | PREVIEW, after=("URLs", "layout")),
+    # Refuse values with which the job cannot run.
+    _keys("ranges:of_all_keys"),
+    Rule(KEYS, "rules.ranges:of_inputs", PREVIEW, after=()),
+    Rule(KEYS, "rules.ranges:of_weights", DOCTOR, after=("layout",)),
+    _keys("replica_groups:torchft_installed"),
+    _keys("replica_groups:replica_groups", of_layout=True),
+    _keys("replica_groups:timeouts"),
+    _keys("replica_groups:semi_sync"),
+    _keys("sizes:parallelism", of_layout=True),
+    _keys("sizes:expert_parallelism", of_layout=True),
+    _keys("sizes:batch"),
+    _keys("sizes:lengths"),
+    _keys("learning:algorithm"),
+    _keys("learning:optimizer"),
+    _keys("observing:hidden_values", also=PREVIEW),
+    _keys("learning:plug_ins", also=PREVIEW),
+    _keys("model:model_directory", also=PREVIEW),
+    _keys("data:data_section", also=PREVIEW),
+    _keys("data:chat_template", also=PREVIEW),
+    _keys("evaluation:problems", also=PREVIEW),
+    _keys("environment:problems", also=PREVIEW),
+    _keys("model:context"),
+    _keys("lora:problems"),
+    _keys("engines:serving"),
+    _keys("engines:secrets"),
+    _keys("engines:external_engines"),
+    _keys("engines:join_address"),
+    _keys("engine_packages:memory_saver"),
+    _keys("engine_packages:transfer_backend"),
+    _keys("groups:engine_group_tables"),
+    _keys("groups:min_engines", of_layout=True),
+    _keys("groups:engine_gpus", of_layout=True),
+    _keys("groups:placement", of_layout=True),
+    _keys("cluster:on_ray", of_layout=True),
+    _keys("journaling:resumable"),
+    _keys("journaling:saved_optimizer"),
+    _keys("journaling:dump_files"),
+    _keys("journaling:debug_modes"),
+    _keys("recovery:early_exits"),
+    _keys("recovery:standby_trainers", of_layout=True),
+    _keys("recovery:phase_timeouts"),
+    _keys("recovery:numeric_guards", of_layout=True),
+    _keys("recovery:chaos"),
+    _keys("weights:transport"),
+    _keys("weights:holders", also=DOCTOR),
+    _keys("observing:otel"),
+    _keys("observing:metric_sinks"),
+    _keys("observing:on_event"),
+    _keys("observing:profiles"),
+    _keys("unused_keys:problems"),
+    Check(KEYS, "checks.keys:extra_rules", STARTS, after=("layout",)),
+    Check("plug-ins", "checks.plugin_names:findings", RUN, after=("URLs", KEYS)),
+    Check("cluster", "cluster:findings", BOTH | DOCTOR, NODES, after=("URLs", KEYS)),
+    Check("old cluster", "cluster:of_session", CHECK, NODES, after=("cluster",), here=True),
+    # Tell the values that were chosen for the user, and warn of those that look wrong.
+    Check("choices", "checks.keys:choices", STARTS, after=("layout",)),
+    _warnings("suspicious:warnings"),
+    _warnings("optimizing:warnings"),
+    _warnings("unused_keys:warnings"),
+    _warnings("evaluation:warnings", also=PREVIEW),
+    _warnings("cluster:warnings"),
+    _warnings("environment:warnings", also=PREVIEW),
+    _warnings("replica_groups:warnings"),
+    Check(WARNINGS, "checks.keys:unused_by_role", ROLE, after=("layout",)),
+    # Check the hosts of the roles.
+    Check("libraries", "checks.libraries:installed", STARTS, here=True),
+    Check("interpreter", "checks.libraries:engine_python", BOTH | DOCTOR, here=True),
+    Check("external", "checks.libraries:external_engines", CHECK | DOCTOR, slow=True, here=True),
+    Check("GPUs", "checks.host:gpu_count", STARTS, after=(KEYS, "cluster")),
+    Check("trainers", "checks.host:process_group", STARTS),
+    Check("drafts", "checks.engines:drafts", BOTH),
+    Check("model", "checks.model_and_data:build", CHECK, after=("URLs", KEYS), slow=True),
+    Check("sharding", "checks.engines:sharding", BOTH, NODES, after=(KEYS, "cluster")),
+    Check("memory", "checks.host:memory", BOTH, NODES, after=("GPUs", "model")),
+    Check("saving", "checks.saving:findings", BOTH, NODES, after=("GPUs", "model")),
+    Check("kernels", "checks.libraries:kernels", BOTH | DOCTOR, NODES, after=("cluster", "model")),
+    Check(
+        "CUDA", "checks.host:cuda", BOTH | DOCTOR, after=(KEYS, "GPU models"), slow=True, here=True
+    ),
+    Check("home", "checks.home:findings", BOTH | DOCTOR, after=(), here=True),
+    Check("sandbox", "checks.host:sandbox", BOTH | DOCTOR, here=True),
+    # Find the run that the job continues, if any.
+    Check("writable", "checks.run_folder:writable", CHECK, FOLDER, after=("URLs",), here=True),
+    Check("lock", "checks.run_folder:lock", CHECK, FOLDER, after=("URLs", "writable")),
+    Check("checkpoints", "checks.run_folder:checkpoints", BOTH, FOLDER, after=("lock",), here=True),
+    Check("mirror", "checks.mirror:mirror", STARTS, after=("URLs", KEYS), slow=True, here=True),
+    # Refuse values with which the job would run, but not do what the user has asked for.
+    _mistakes("model:unapplied_adapter", also=PREVIEW),
+    _mistakes("environment:mistakes", also=PREVIEW),
+    _mistakes("mistakes:line_breaks", also=PREVIEW),
+    _mistakes("mistakes:short_context"),
+    _mistakes("reproducible:mistakes"),
+    _mistakes("unused_keys:mistakes"),
+    _mistakes("mistakes:no_gradient", of_training=True),
+    _mistakes("mistakes:seeds", of_training=True),
+    _mistakes("mistakes:narrow_clip", of_training=True),
+    _mistakes("mistakes:initial_weights", of_training=True),
+    _mistakes("mistakes:inherited_dtype", of_training=True),
+    _mistakes("lora:mistakes", of_training=True),
+    _mistakes("optimizing:mistakes", of_training=True),
+    _mistakes("evaluation:mistakes", of_training=True),
+    Check("imports", "checks.keys:moved_imports", STARTS | PREVIEW, after=("objects", MISTAKES)),
+    # Compare the job with its model, and with the run that it continues.
+    Check("initial", "checks.initial_weights:exists", STARTS, after=(KEYS, "mirror"), here=True),
+    Check("earlier run", "checks.run_folder:earlier_run", BOTH, FOLDER, after=("lock",)),
+    Check("model files", "checks.model_and_data:files", CHECK, MODEL, after=("URLs", KEYS)),
+    Check("teacher", "checks.teacher:fits_policy", BOTH, MODEL, after=(KEYS, "model files")),
+    Check(
+        "KL reference", "checks.model_and_data:reference", BOTH, MODEL, after=(KEYS, "model files")
+    ),
+    Check(
+        "initial model", "checks.initial_weights:fits", BOTH, MODEL, after=("initial",), slow=True
+    ),
+    Check("resume", "checks.run_folder:resume", BOTH, MODEL, after=("earlier run", "model files")),
+    Check("dumps", "checks.model_and_data:dumps", BOTH, MODEL, after=("model files",), slow=True),
+    Check(
+        "session",
+        "checks.run_folder:session",
+        BOTH,
+        NODES,
+        after=("earlier run", "cluster"),
+        here=True,
+    ),
+    # Check that the hosts have room for the job now.
+    Check(
+        "busy GPUs",
+        "checks.busy_gpus:findings",
+        BOTH,
+        NODES,
+        after=("memory", "session"),
+        here=True,
+    ),
+    Check(
+        "transport", "checks.host:transport", BOTH, NODES, after=("cluster",), slow=True, here=True
+    ),
+    Check("disk", "checks.host:capacity", BOTH, NODES, after=("cluster",), slow=True, here=True),
+    Check("serving", "checks.host:serving", CHECK, slow=True, here=True),
+    Check("trainer start", "checks.host:trainer", CHECK, here=True),
+    Check("data", "checks.model_and_data:data", BOTH, after=(KEYS, "objects", "steps"), slow=True),
+    Check("Ray", "cluster:connects", RUN, slow=True),
 )
-
-
-def selected(start: Start) -> list[Check]:
-    """The checks of the start's command."""
-    return [check for check in TABLE if start.command in check.commands]
-
-
-def findings(start: Start, check: Check) -> Iterator[Finding]:
-    """Run one check, unless it is to be skipped, and note in `start` whether it failed."""
-    if start.failed.intersection(check.after):
-        start.failed.add(check.name)
-        return
-    hurried = start.quick or (start.is_real and start.failed)
-    if (check.slow and hurried) or (check.here and not start.this_host):
-        return
-    for finding in _attempt(start, check):
-        if finding.ok is False:
-            start.failed.add(check.name)
-        yield replace(finding, name=finding.name or check.name)
-
-
-def _attempt(start: Start, check: Check) -> Iterator[Finding]:
-    try:
-        yield from check.find(start) or ()
-    except ConfigError as e:
-        yield from map(refusal, e.problems)
-    except OSError as e:
-        if start.is_real:  # it exits with 1, because a restart may help
-            raise
-        yield refusal(run_folder.describe_error(start.job, e))
-
-
-def require(start: Start, need: Need = JOB) -> None:
-    """Run the command's checks that read `need`, and print their facts and warnings.
-
-    Raises ConfigError with all refusals, and OSError.
-    """
-    refusals = []
-    for check in selected(start):
-        for finding in findings(start, check) if check.needs is need else ():
-            if finding.ok:
-                start.warnings.tell(finding.text)
-            elif finding.ok is None:
-                start.warnings.add(finding.text)
-            else:
-                refusals.append(finding.text)
-    if refusals:
-        raise ConfigError(dict.fromkeys(refusals))

@@ -16,7 +16,11 @@ from torchtitan_rl_ft.config.planning.job_plan import JobPlan
 from torchtitan_rl_ft.config.planning.model_sizes import size_of
 from torchtitan_rl_ft.config.planning.shared_memory import part_held
 from torchtitan_rl_ft.config.resolve import Resolved
-from torchtitan_rl_ft.job.preflight.checks import CheckReport
+from torchtitan_rl_ft.job.preflight.findings import (
+    Finding,
+    refusal,
+    warning,
+)
 from torchtitan_rl_ft.job.preflight.probes import NodeProbe, first_problem
 from torchtitan_rl_ft.weights.manifest import stored_parameters
 from torchtitan_rl_ft.weights.transports.node_check import NodeCheck, node_problem
@@ -24,11 +28,11 @@ from torchtitan_rl_ft.weights.transports.node_check import NodeCheck, node_probl
 TOO_SMALL_FOR_A_MOVE = "the job can start, but a role that moves there after a fault may find that"
 
 
-async def report(job: Resolved, plan: JobPlan, probes: Sequence[NodeProbe]) -> CheckReport:
+async def findings(job: Resolved, plan: JobPlan, probes: Sequence[NodeProbe]) -> list[Finding]:
     """A node must have room for its roles in `plan`. Roles can move to any node of `probes`, so one
     without room for whole versions gets a warning. Raises Failed."""
     if not plan.publishes_to_memory:
-        return CheckReport([], [])
+        return []
     whole = NodeCheck.of(job, _parameters(job), identify(job).id)
     assert whole is not None
     problems: dict[str, str] = {}
@@ -45,7 +49,7 @@ async def report(job: Resolved, plan: JobPlan, probes: Sequence[NodeProbe]) -> C
             warnings[name] = f"{TOO_SMALL_FOR_A_MOVE} {problem}"
 
     await asyncio.gather(*map(ask, probes))
-    return CheckReport(_first(problems), _first(warnings))
+    return [*map(refusal, _first(problems)), *map(warning, _first(warnings))]
 
 
 def _first(by_node: dict[str, str]) -> list[str]:

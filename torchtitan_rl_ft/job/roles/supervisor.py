@@ -42,9 +42,10 @@ from torchtitan_rl_ft.job import run_lock, user_code
 from torchtitan_rl_ft.job import setup as job
 from torchtitan_rl_ft.job.mirror.background import BackgroundMirror
 from torchtitan_rl_ft.job.mirror.restore import restore
-from torchtitan_rl_ft.job.preflight.rows.run_folder import describe_error
-from torchtitan_rl_ft.job.preflight.start import Command, Start
+from torchtitan_rl_ft.job.preflight.folder_errors import describe_error
+from torchtitan_rl_ft.job.preflight.start import Start
 from torchtitan_rl_ft.job.preflight.startup import admit
+from torchtitan_rl_ft.job.preflight.table import Command
 from torchtitan_rl_ft.job.resuming import trains_nothing
 from torchtitan_rl_ft.job.roles import fork_server
 from torchtitan_rl_ft.job.scaling import Scaler

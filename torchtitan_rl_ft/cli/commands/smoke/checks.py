@@ -30,7 +30,7 @@ from torchtitan_rl_ft.cli.commands.smoke.models import make_model
 from torchtitan_rl_ft.config.loading.command_line import Override
 from torchtitan_rl_ft.config.planning.job_plan import JobPlan
 from torchtitan_rl_ft.config.resolve import Resolved
-from torchtitan_rl_ft.job.preflight.findings import Finding
+from torchtitan_rl_ft.job.preflight.findings import FACT, REFUSAL, WARNING, Finding
 from torchtitan_rl_ft.journal.audit import audit
 from torchtitan_rl_ft.models.architecture import expert_index
 from torchtitan_rl_ft.models.hf_config import ModelConfigError
@@ -61,10 +61,10 @@ def run_smoke_test(overrides: Sequence[Override], kind: str = "dense") -> Iterat
         folder = Path(tempfile.mkdtemp(prefix="smoke-", dir=parent)).resolve()
         model = make_model(folder / "model", kind)
     except ModelConfigError as e:
-        yield Finding("model", False, str(e))
+        yield Finding("model", REFUSAL, str(e))
         return
     except OSError as e:
-        yield Finding("files", False, str(e), "name a writable folder with --job.dump_folder")
+        yield Finding("files", REFUSAL, str(e), "name a writable folder with --job.dump_folder")
         return
     gpus = len(visible_gpus()) if given.get("job.use_gpus", True) else 0
     keys = SmokeLayout.for_gpus(gpus).keys(kind) | {"model.hf_assets_path": str(model)}
@@ -72,7 +72,7 @@ def run_smoke_test(overrides: Sequence[Override], kind: str = "dense") -> Iterat
     passed = True
     try:
         for finding in _run_checks(job):
-            passed &= finding.ok is not False
+            passed &= not finding.refuses
             yield finding
     finally:
         job.close()
@@ -80,21 +80,22 @@ def run_smoke_test(overrides: Sequence[Override], kind: str = "dense") -> Iterat
         shutil.rmtree(folder)
     else:
         output = [] if passed else job.last_output()
-        yield Finding("files", None, "\n    ".join([f"kept in {folder}", *output]))
+        yield Finding("files", WARNING, "\n    ".join([f"kept in {folder}", *output]))
 
 
 def _run_checks(job: SmokeJob) -> Iterator[Finding]:
     broken = False
     for name, check in CHECKS.items():
         if broken:
-            yield Finding(name, None, "not run")
+            yield Finding(name, WARNING, "not run")
             continue
         started = time.monotonic()
         try:
             ok, text = check(job)
         except SmokeJobFailed as e:
             ok, text, broken = False, str(e), True
-        yield Finding(name, ok, f"{text} ({time.monotonic() - started:.0f} s)")
+        severity = FACT if ok else REFUSAL
+        yield Finding(name, severity, f"{text} ({time.monotonic() - started:.0f} s)")
 
 
 def check_training(job: SmokeJob) -> Result:

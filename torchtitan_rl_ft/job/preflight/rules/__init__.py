@@ -1,2 +1,2 @@
 """The rules that a configuration must obey, by subject. A rule is a function that takes a
-`CheckedJob` and yields one message per problem. `job/preflight/checks.py` lists them."""
+`CheckedJob` and yields findings. `job/preflight/table.py` lists them."""

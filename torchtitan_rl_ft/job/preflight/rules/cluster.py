@@ -12,6 +12,10 @@ from torchtitan_rl_ft.config.derived.sglang_arguments import SGLangArguments
 from torchtitan_rl_ft.config.planning.placement import engine_arguments
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.sections import RolloutSection
+from torchtitan_rl_ft.job.preflight.findings import (
+    Finding,
+    refusal,
+)
 from torchtitan_rl_ft.job.preflight.rules.job import CheckedJob
 
 LAUNCHER = "cluster.launcher"
@@ -31,7 +35,7 @@ def address_problem(address: str) -> str | None:
     return None
 
 
-def on_ray(job: CheckedJob) -> Iterator[str]:
+def on_ray(job: CheckedJob) -> Iterator[Finding]:
     sections = job.resolved.sections
     cluster, rollout = sections.cluster, sections.rollout
     if not cluster.on_ray:
@@ -53,7 +57,7 @@ def on_ray(job: CheckedJob) -> Iterator[str]:
         rule = "ranks_per_group must be a multiple of nodes_per_group"
         yield job.broken(rule, "fault_tolerance.ranks_per_group", "cluster.nodes_per_group")
     if problem := spanning_problem(job.resolved, cluster.nodes_per_group):
-        yield problem
+        yield refusal(problem)
     if sections.fault_tolerance.heal_address:
         rule = "on Ray each replica group uses the address of its node; remove heal_address"
         yield job.broken(rule, "fault_tolerance.heal_address", LAUNCHER)
@@ -81,15 +85,15 @@ def _engine_arguments(rollout: RolloutSection) -> Iterator[str]:
                 yield f"on Ray the job chooses {name} for each engine; remove it from engine_args"
 
 
-def warnings(job: CheckedJob) -> Iterator[str]:
+def warnings(job: CheckedJob) -> Iterator[Finding]:
     cluster = job.resolved.sections.cluster
     alone = 'the job runs on this host alone; set cluster.launcher to "ray" to use the cluster'
     if not cluster.on_ray and job.resolved.given("cluster.address"):
-        yield job.broken(alone, "cluster.address", LAUNCHER)
+        yield job.warning(alone, "cluster.address", LAUNCHER)
     if not cluster.on_ray and cluster.autoscale:
-        yield job.broken(alone, "cluster.autoscale", LAUNCHER)
+        yield job.warning(alone, "cluster.autoscale", LAUNCHER)
     if not cluster.on_ray and cluster.exclude_nodes:
-        yield job.broken(alone, "cluster.exclude_nodes", LAUNCHER)
+        yield job.warning(alone, "cluster.exclude_nodes", LAUNCHER)
     if cluster.spare_nodes and not cluster.autoscale:
         rule = "only a job with autoscale asks for spare nodes"
-        yield job.broken(rule, "cluster.spare_nodes", "cluster.autoscale")
+        yield job.warning(rule, "cluster.spare_nodes", "cluster.autoscale")

@@ -10,6 +10,10 @@ from torchtitan_rl_ft.config.derived.start_state import holds_run
 from torchtitan_rl_ft.config.errors import ConfigError, listed
 from torchtitan_rl_ft.config.origins import Source
 from torchtitan_rl_ft.config.sections.data import DataSection, TrainSet, columns_of, paths_of
+from torchtitan_rl_ft.job.preflight.findings import (
+    Finding,
+    refusal,
+)
 from torchtitan_rl_ft.job.preflight.rules.evaluation import naming_problems
 from torchtitan_rl_ft.job.preflight.rules.job import CheckedJob
 
@@ -26,7 +30,7 @@ _CHAT_KEYS = ("system_prompt", "chat_template", "chat_template_kwargs", "apply_c
 """They apply to every episode, wherever its row comes from."""
 
 
-def data_section(job: CheckedJob) -> Iterator[str]:
+def data_section(job: CheckedJob) -> Iterator[Finding]:
     data = job.resolved.sections.data
     if {*columns_of(data.prompt_key)} & {*columns_of(data.answer_key)} - {"none"}:
         yield job.broken(
@@ -59,7 +63,7 @@ def data_section(job: CheckedJob) -> Iterator[str]:
         for owner, tables in (("data.sets", data.sets), ("data.eval_sets", data.eval_sets)):
             for i, table in enumerate(tables):
                 if re.search(pattern, "".join(getattr(table, key, ""))):
-                    yield f"{_QUOTES}: {owner}[{i}].{key} ({job.resolved.origins[owner]})"
+                    yield refusal(f"{_QUOTES}: {owner}[{i}].{key} ({job.resolved.origins[owner]})")
     paths = [("path", data.path), ("eval_path", data.eval_path)]
     paths += [("sets", value) for table in data.sets for value in (table.path, table.eval_path)]
     for key, value in paths + [("eval_sets", table.path) for table in data.eval_sets]:
@@ -91,27 +95,31 @@ def data_section(job: CheckedJob) -> Iterator[str]:
                 yield job.broken("this key has no effect without data.path", f"data.{key}")
 
 
-def _mixture(job: CheckedJob) -> Iterator[str]:
+def _mixture(job: CheckedJob) -> Iterator[Finding]:
     data, origins = job.resolved.sections.data, job.resolved.origins
     names = [table.name for table in data.sets]
     for i, table in enumerate(data.sets):
         for problem in (*naming_problems(table, names[:i]), *_set_problems(table, data)):
-            yield f"data.sets[{i}] {problem} ({origins['data.sets']})"
+            yield refusal(f"data.sets[{i}] {problem} ({origins['data.sets']})")
     for key in ("data.path", "data.eval_path") if names else ():
         if job.resolved.get(key):
             yield job.broken(
                 'data.sets replaces this key; move it into a table, or set it to ""', key
             )
     if names and all(table.weight == 0 for table in data.sets):
-        yield f"data.sets ({origins['data.sets']}): every weight is 0; raise one"
+        yield refusal(f"data.sets ({origins['data.sets']}): every weight is 0; raise one")
     for i, table in enumerate(data.eval_sets):
         where = f"data.eval_sets[{i}] ({origins['data.eval_sets']})"
         if table.data_set and not names:
-            yield f"{where}: data_set has no effect without data.sets; remove it"
+            yield refusal(f"{where}: data_set has no effect without data.sets; remove it")
         elif names and table.data_set not in names:
-            yield f"{where}: set data_set to the set whose reward applies, one of: {listed(names)}"
+            yield refusal(
+                f"{where}: set data_set to the set whose reward applies, one of: {listed(names)}"
+            )
         elif table.name in names and table.name != table.data_set:
-            yield f"{where}: another set of data.sets has the name {table.name!r}; rename one"
+            yield refusal(
+                f"{where}: another set of data.sets has the name {table.name!r}; rename one"
+            )
 
 
 def _set_problems(table: TrainSet, data: DataSection) -> Iterator[str]:
@@ -131,7 +139,7 @@ def _set_problems(table: TrainSet, data: DataSection) -> Iterator[str]:
             yield f"is evaluated on data.eval_sets; move its {key} into such a table"
 
 
-def chat_template(job: CheckedJob) -> Iterator[str]:
+def chat_template(job: CheckedJob) -> Iterator[Finding]:
     if not job.resolved.get(TEMPLATE_KEY):
         return
     from torchtitan_rl_ft.task.chat.chat_template import check_template  # slow to import
@@ -139,4 +147,4 @@ def chat_template(job: CheckedJob) -> Iterator[str]:
     try:
         check_template(*own_template(job.resolved))
     except ConfigError as e:
-        yield from e.problems
+        yield from map(refusal, e.problems)

@@ -7,6 +7,10 @@ from collections.abc import Iterator, Sequence
 from torchtitan_rl_ft.config.derived.groups import engine_groups, takes_versions
 from torchtitan_rl_ft.config.derived.sglang_arguments import SGLangArguments, option
 from torchtitan_rl_ft.config.planning.placement import DEVICE_OPTIONS
+from torchtitan_rl_ft.job.preflight.findings import (
+    Finding,
+    refusal,
+)
 from torchtitan_rl_ft.job.preflight.rules.job import CheckedJob
 
 SHARED = "rollout.engine_args"
@@ -19,7 +23,7 @@ _OTHER_SERVERS = {
 """The options with which SGLang starts another server, and the value with which it does not."""
 
 
-def problems(job: CheckedJob) -> Iterator[str]:
+def problems(job: CheckedJob) -> Iterator[Finding]:
     """These messages do not repeat the arguments, which may hold a secret."""
     rollout, origins = job.resolved.sections.rollout, job.resolved.origins
     found = []
@@ -29,7 +33,7 @@ def problems(job: CheckedJob) -> Iterator[str]:
         for problem in _problems([*rollout.engine_args, *group.engine_args], updated):
             path = SHARED if problem in shared else f"rollout.groups[{i}].engine_args"
             found.append(f"{path} {problem} ({origins[path.partition('[')[0]]})")
-    yield from dict.fromkeys(found)
+    yield from map(refusal, dict.fromkeys(found))
 
 
 def _problems(words: Sequence[str], takes_versions: bool) -> Iterator[str]:

@@ -12,6 +12,9 @@ from torchtitan_rl_ft.config.derived.groups import (
     engine_groups,
     transfer_backend_of,
 )
+from torchtitan_rl_ft.job.preflight.findings import (
+    Finding,
+)
 from torchtitan_rl_ft.job.preflight.rules.job import CheckedJob
 
 _MOONCAKE = (("mooncake",), "mooncake-transfer-engine-cuda13")
@@ -26,7 +29,7 @@ PROBE_TIMEOUT_S = 30.0
 _PROBE = "import importlib.util as u, sys; print(u.find_spec(sys.argv[1]) is not None)"
 
 
-def memory_saver(job: CheckedJob) -> Iterator[str]:
+def memory_saver(job: CheckedJob) -> Iterator[Finding]:
     if job.resolved.sections.rollout.takes_turns and _is_missing(job, "torch_memory_saver"):
         yield job.broken(
             "colocated engines release their memory with torch_memory_saver, which is not "
@@ -35,7 +38,7 @@ def memory_saver(job: CheckedJob) -> Iterator[str]:
         )
 
 
-def transfer_backend(job: CheckedJob) -> Iterator[str]:
+def transfer_backend(job: CheckedJob) -> Iterator[Finding]:
     rollout = job.resolved.sections.rollout
     backends = {b for group in engine_groups(rollout) if (b := transfer_backend_of(rollout, group))}
     if len(backends) > 1:

@@ -8,6 +8,10 @@ from urllib.parse import urlsplit
 
 from torchtitan_rl_ft.base.host.address import is_address
 from torchtitan_rl_ft.config.derived.groups import engine_groups
+from torchtitan_rl_ft.job.preflight.findings import (
+    Finding,
+    refusal,
+)
 from torchtitan_rl_ft.job.preflight.rules import engine_arguments
 from torchtitan_rl_ft.job.preflight.rules.job import CheckedJob
 
@@ -17,7 +21,7 @@ SESSION_ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,99}")
 NO_SECRETS = "secrets do not belong in a configuration"
 
 
-def serving(job: CheckedJob) -> Iterator[str]:
+def serving(job: CheckedJob) -> Iterator[Finding]:
     rollout = job.resolved.sections.rollout
     if rollout.engine_python and not job.machine.find_program(rollout.engine_python):
         yield job.broken("there is no such interpreter", "rollout.engine_python")
@@ -30,17 +34,17 @@ def serving(job: CheckedJob) -> Iterator[str]:
     yield from engine_arguments.problems(job)
 
 
-def secrets(job: CheckedJob) -> Iterator[str]:
+def secrets(job: CheckedJob) -> Iterator[Finding]:
     """The configuration is stored in the run folder. These messages do not repeat the value."""
     sections = job.resolved.sections
     if "@" in urlsplit(sections.otel.endpoint).netloc:
-        yield (
+        yield refusal(
             f"otel.endpoint contains a user or password: {NO_SECRETS}; set "
             "OTEL_EXPORTER_OTLP_HEADERS in the environment"
         )
 
 
-def external_engines(job: CheckedJob) -> Iterator[str]:
+def external_engines(job: CheckedJob) -> Iterator[Finding]:
     rollout = job.resolved.sections.rollout
     seen: set[tuple[str | None, int | None]] = set()
     for url in rollout.external_urls:
@@ -51,7 +55,7 @@ def external_engines(job: CheckedJob) -> Iterator[str]:
             problem = "is listed twice" if address in seen else None
             seen.add(address)
         if problem is not None:
-            yield f"{url!r} {problem}: {EXTERNALS} ({job.resolved.origins[EXTERNALS]})"
+            yield refusal(f"{url!r} {problem}: {EXTERNALS} ({job.resolved.origins[EXTERNALS]})")
     if rollout.external_urls and not any(g.role == "regular" for g in engine_groups(rollout)):
         yield job.broken(
             "external engines need a regular group to join", EXTERNALS, "rollout.groups"
@@ -62,7 +66,7 @@ def external_engines(job: CheckedJob) -> Iterator[str]:
         )
 
 
-def join_address(job: CheckedJob) -> Iterator[str]:
+def join_address(job: CheckedJob) -> Iterator[Finding]:
     rollout = job.resolved.sections.rollout
     if not rollout.join_address:
         return

@@ -14,10 +14,15 @@ from torchtitan_rl_ft.config.markers import NO_CREDENTIALS
 from torchtitan_rl_ft.config.schema.keys import load_schema
 from torchtitan_rl_ft.config.sections.data import CODE_KEYS, ENVIRONMENT_KEYS, LIMIT_KEYS
 from torchtitan_rl_ft.config.sections.environment import EnvironmentSection
+from torchtitan_rl_ft.job.preflight.findings import (
+    Finding,
+    mistake,
+    refusal,
+)
 from torchtitan_rl_ft.job.preflight.rules.engines import NO_SECRETS
-from torchtitan_rl_ft.job.preflight.rules.job import CheckedJob, Mistake, is_url
+from torchtitan_rl_ft.job.preflight.rules.job import CheckedJob, is_url
 
-Rule = Callable[[CheckedJob], Iterator[str]]
+Rule = Callable[[CheckedJob], Iterator[Finding]]
 
 TOOLS, FACTORY, AGENT = "environment.tools", "environment.factory", "environment.agent"
 IGNORE = "environment.replay_ignore"
@@ -34,11 +39,9 @@ _CREDENTIAL = re.compile(
 )
 
 
-def problems(job: CheckedJob) -> Iterator[str]:
-    if secrets := [
-        *_secrets(job),
-        *_of_each_set(job, _secrets),
-    ]:  # other messages would repeat them
+def problems(job: CheckedJob) -> Iterator[Finding]:
+    secrets = [*_secrets(job), *_of_each_set(job, _secrets)]
+    if secrets:  # other messages would repeat them
         yield from dict.fromkeys(secrets)
         return
     yield from _of_each_set(job, _own_keys)
@@ -49,32 +52,39 @@ def problems(job: CheckedJob) -> Iterator[str]:
         yield from _request_keys(job)
 
 
-def _of_each_set(job: CheckedJob, rule: Rule) -> Iterator[str]:
+def _of_each_set(job: CheckedJob, rule: Rule) -> Iterator[Finding]:
     """Apply `rule` to each set that has an environment key or a token limit of its own."""
     for table in job.resolved.sections.data.sets:
-        if (own := job.resolved.of_set(table.name)) is not job.resolved:
-            yield from (f"data set {table.name}: {t}" for t in rule(replace(job, resolved=own)))
+        own = job.resolved.of_set(table.name)
+        if own is job.resolved:
+            continue
+        for finding in rule(replace(job, resolved=own)):
+            yield replace(finding, text=f"data set {table.name}: {finding.text}")
 
 
-def _of_each_environment(job: CheckedJob, rule: Rule) -> Iterator[str]:
-    def if_any(each: CheckedJob) -> Iterator[str]:
+def _of_each_environment(job: CheckedJob, rule: Rule) -> Iterator[Finding]:
+    def if_any(each: CheckedJob) -> Iterator[Finding]:
         return rule(each) if each.resolved.sections.environment.key else iter(())
 
-    yield from (shared := list(if_any(job)))
-    yield from (text for text in _of_each_set(job, if_any) if not text.endswith(tuple(shared)))
+    shared = list(if_any(job))
+    yield from shared
+    said = tuple(finding.text for finding in shared)
+    for finding in _of_each_set(job, if_any):
+        if not finding.text.endswith(said):
+            yield finding
 
 
-def _own_keys(job: CheckedJob) -> Iterator[str]:
+def _own_keys(job: CheckedJob) -> Iterator[Finding]:
     yield from job.declared_ranges("environment")
     yield from job.positive("rollout", *LIMIT_KEYS)
 
 
-def _unused_by_sets(job: CheckedJob) -> Iterator[Mistake]:
+def _unused_by_sets(job: CheckedJob) -> Iterator[Finding]:
     config, origin = job.resolved.sections, job.resolved.origins["data.sets"]
     for i, table in enumerate(config.data.sets):
         for key in () if table.name in config.environments else table.own(ENVIRONMENT_KEYS):
             remedy = "give the set tools, a factory or an agent, or remove it"
-            yield Mistake(
+            yield mistake(
                 f"data.sets[{i}].{key} ({origin}) has no effect: {remedy}", ("data.sets",)
             )
     key = config.environment.key
@@ -82,7 +92,7 @@ def _unused_by_sets(job: CheckedJob) -> Iterator[Mistake]:
         yield job.mistake("every set of data.sets has its own environment; remove this one", key)
 
 
-def mistakes(job: CheckedJob) -> Iterator[Mistake]:
+def mistakes(job: CheckedJob) -> Iterator[Finding]:
     resolved = job.resolved
     default = EnvironmentSection()
     if _plays(job) and not (resolved.sections.data.has_rows or resolved.is_set("rl.data_source")):
@@ -99,10 +109,10 @@ def mistakes(job: CheckedJob) -> Iterator[Mistake]:
                     f"{path} ({resolved.origins[path]}) has no effect without {TOOLS}, factory or "
                     "agent: set one of them, or remove it"
                 )
-                yield Mistake(text, (path, TOOLS, FACTORY, AGENT))
+                yield mistake(text, (path, TOOLS, FACTORY, AGENT))
 
 
-def warnings(job: CheckedJob) -> Iterator[str]:
+def warnings(job: CheckedJob) -> Iterator[Finding]:
     if _plays(job):
         yield from _of_each_environment(job, _limits)
 
@@ -112,18 +122,18 @@ def _plays(job: CheckedJob) -> bool:
     return job.plan.count("environment") > 0
 
 
-def _secrets(job: CheckedJob) -> Iterator[str]:
+def _secrets(job: CheckedJob) -> Iterator[Finding]:
     for path in load_schema().marked(NO_CREDENTIALS):
         value = job.resolved.get(path)
         has_user = isinstance(value, str) and re.search(r"://[^/]*@", value)
         if has_user or _CREDENTIAL.search(json.dumps(value)):
-            yield (
+            yield refusal(
                 f"{path} ({job.resolved.origins[path]}) contains a password, token or key: "
                 f"{NO_SECRETS}; let your code read it from an environment variable"
             )
 
 
-def _conflicts(job: CheckedJob) -> Iterator[str]:
+def _conflicts(job: CheckedJob) -> Iterator[Finding]:
     section = job.resolved.sections.environment
     if section.agent and section.factory:
         yield job.broken("a job has one environment; unset one of these", AGENT, FACTORY)
@@ -134,7 +144,7 @@ def _conflicts(job: CheckedJob) -> Iterator[str]:
         yield job.broken("only a factory or an agent takes options", "environment.options", TOOLS)
 
 
-def _request_keys(job: CheckedJob) -> Iterator[str]:
+def _request_keys(job: CheckedJob) -> Iterator[Finding]:
     resolved = job.resolved
     if not any(each.has_endpoint for each in resolved.sections.environments.values()):
         for key in ("keep_thinking", "ignore_parameters", "lenient"):
@@ -142,7 +152,7 @@ def _request_keys(job: CheckedJob) -> Iterator[str]:
                 yield job.broken("this applies only to the requests of an agent; remove it", path)
 
 
-def _names(job: CheckedJob) -> Iterator[str]:
+def _names(job: CheckedJob) -> Iterator[Finding]:
     section = job.resolved.sections.environment
     by_library = section.adapter not in ("trl", "agent")
     for path, text in section.plugins:
@@ -164,7 +174,7 @@ def _is_id_or_url(factory: str) -> bool:
     return is_url(factory, ("http", "https", "ws", "wss"))
 
 
-def _patterns(job: CheckedJob) -> Iterator[str]:
+def _patterns(job: CheckedJob) -> Iterator[Finding]:
     for pattern in job.resolved.sections.environment.ignored_patterns:
         try:
             re.compile(pattern)
@@ -173,7 +183,7 @@ def _patterns(job: CheckedJob) -> Iterator[str]:
             yield job.broken(rule, IGNORE)
 
 
-def _interpreter(job: CheckedJob) -> Iterator[str]:
+def _interpreter(job: CheckedJob) -> Iterator[Finding]:
     path = "environment.python"
     if (python := job.resolved.get(path)) and not job.machine.find_program(python):
         rule = "the interpreter does not exist or is not executable"
@@ -182,7 +192,7 @@ def _interpreter(job: CheckedJob) -> Iterator[str]:
         yield job.broken(rule, path)
 
 
-def _address(job: CheckedJob) -> Iterator[str]:
+def _address(job: CheckedJob) -> Iterator[Finding]:
     section, path = job.resolved.sections.environment, "environment.endpoint_address"
     if not section.endpoint_address:
         return
@@ -196,21 +206,21 @@ def _address(job: CheckedJob) -> Iterator[str]:
         )
 
 
-def _limits(job: CheckedJob) -> Iterator[str]:
+def _limits(job: CheckedJob) -> Iterator[Finding]:
     resolved, total = job.resolved, "rollout.max_response_tokens"
     section = resolved.sections.environment
     if section.tools and section.max_turns == 1:
         rule = "with one turn, the model never sees the result of a tool"
-        yield job.broken(rule, "environment.max_turns")
+        yield job.warning(rule, "environment.max_turns")
     for what in ("reply", "observation") if section.max_turns > 1 else ():
         path = f"environment.max_{what}_tokens"
         if resolved.given(path) and resolved.get(path) >= resolved.get(total):
             rule = f"one {what} can use all tokens of an episode and leave none for another turn"
-            yield job.broken(rule, path, total)
+            yield job.warning(rule, path, total)
     replays = section.recovery != "abandon" if section.factory else section.recovery == "replay"
     if section.replay_ignore and not replays and not section.has_endpoint:
         rule = "this has no effect, because no episode is replayed"
-        yield job.broken(rule, IGNORE, "environment.recovery")
+        yield job.warning(rule, IGNORE, "environment.recovery")
     if section.adapter in ("textarena", "skyrl") and resolved.given("environment.max_calls"):
         rule = "this has no effect, because the environment takes text and not tool calls"
-        yield job.broken(rule, "environment.max_calls")
+        yield job.warning(rule, "environment.max_calls")

@@ -15,7 +15,12 @@ from torchtitan_rl_ft.config.markers import FOR_EVALUATION
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.schema.keys import load_schema
 from torchtitan_rl_ft.config.sections.data import EvalSet, TrainSet
-from torchtitan_rl_ft.job.preflight.rules.job import CheckedJob, Mistake
+from torchtitan_rl_ft.job.preflight.findings import (
+    Finding,
+    refusal,
+    warning,
+)
+from torchtitan_rl_ft.job.preflight.rules.job import CheckedJob
 from torchtitan_rl_ft.models.hf_config import read_hf_config
 from torchtitan_rl_ft.models.served_model import context_length
 
@@ -24,12 +29,12 @@ TEMPERATURE = "rl.eval_temperature"
 TRUNCATION = ("rl.eval_top_p", "rl.eval_top_k")
 
 
-def problems(job: CheckedJob) -> Iterator[str]:
+def problems(job: CheckedJob) -> Iterator[Finding]:
     resolved, config = job.resolved, job.resolved.sections
     names = [table.name for table in config.data.eval_sets]
     for i, table in enumerate(config.data.eval_sets):
         for problem in _table_problems(table, names[:i]):
-            yield f"{SETS}[{i}] {problem} ({resolved.origins[SETS]})"
+            yield refusal(f"{SETS}[{i}] {problem} ({resolved.origins[SETS]})")
     for key in ("data.eval_path", "data.eval_split"):
         if names and resolved.get(key) and not config.data.sets:
             yield job.broken(f"{SETS} replaces this key; move it into a table", key)
@@ -37,7 +42,7 @@ def problems(job: CheckedJob) -> Iterator[str]:
         names = [table.name for table in config.data.evaluation_sets]
     if (best := resolved.get(BEST)) and best not in names:
         owner = "data.sets" if config.data.sets and not config.data.eval_sets else SETS
-        yield job.broken(f"{owner} has no set of this name", BEST) + near_miss(best, names)
+        yield job.broken(f"{owner} has no set of this name", BEST, hint=near_miss(best, names))
     if any(
         samples_of(config, t) > 1 and sampling_of(config, t) == GREEDY
         for t in config.data.evaluation_sets
@@ -70,13 +75,13 @@ def _table_problems(table: EvalSet, earlier: list[str]) -> Iterator[str]:
             yield f"is held out of data.path, so its {key} has no effect; give it a path or split"
 
 
-def mistakes(job: CheckedJob) -> Iterator[Mistake]:
+def mistakes(job: CheckedJob) -> Iterator[Finding]:
     resolved, key = job.resolved, "export.best"
     if resolved.get(BEST) and not (resolved.get(key) or resolved.given(key)):
         yield job.mistake(f"no best model would be kept; set {key}", BEST, key)
 
 
-def warnings(job: CheckedJob) -> Iterator[str]:
+def warnings(job: CheckedJob) -> Iterator[Finding]:
     resolved, config = job.resolved, job.resolved.sections
     unused = {}
     if not config.rl.eval_prompts:
@@ -85,7 +90,7 @@ def warnings(job: CheckedJob) -> Iterator[str]:
         unused |= dict.fromkeys(TRUNCATION, TEMPERATURE)
     for key, cause in unused.items():
         if resolved.given(key) and resolved.get(key):
-            yield f"{resolved.where(key)} has no effect with {resolved.where(cause)}"
+            yield warning(f"{resolved.where(key)} has no effect with {resolved.where(cause)}")
 
 
 def require_context(resolved: Resolved, model: Path) -> None:

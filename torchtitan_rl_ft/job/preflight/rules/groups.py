@@ -20,13 +20,17 @@ from torchtitan_rl_ft.config.planning.placement import (
     engine_ranks,
 )
 from torchtitan_rl_ft.config.sections import EngineGroup
+from torchtitan_rl_ft.job.preflight.findings import (
+    Finding,
+    refusal,
+)
 from torchtitan_rl_ft.job.preflight.rules.job import CheckedJob
 from torchtitan_rl_ft.models.hub import is_hub_name
 
 TABLE = "rollout.groups"
 
 
-def engine_group_tables(job: CheckedJob) -> Iterator[str]:
+def engine_group_tables(job: CheckedJob) -> Iterator[Finding]:
     rollout = job.resolved.sections.rollout
     if not rollout.groups:
         return
@@ -40,7 +44,7 @@ def engine_group_tables(job: CheckedJob) -> Iterator[str]:
     yield from _roles(job, rollout.groups)
 
 
-def _one(job: CheckedJob, i: int, group: EngineGroup) -> Iterator[str]:
+def _one(job: CheckedJob, i: int, group: EngineGroup) -> Iterator[Finding]:
     if not group.name or not all(c.isalnum() or c in "-_." for c in group.name):
         yield _wrong(job, i, "name", "a name must consist of letters, digits, '.', '_' and '-'")
     for key in ("engines", "nodes_per_engine"):
@@ -59,7 +63,7 @@ def _one(job: CheckedJob, i: int, group: EngineGroup) -> Iterator[str]:
     yield from _nodes(job, i, group)
 
 
-def _nodes(job: CheckedJob, i: int, group: EngineGroup) -> Iterator[str]:
+def _nodes(job: CheckedJob, i: int, group: EngineGroup) -> Iterator[Finding]:
     if group.nodes_per_engine < 2:
         return
     try:
@@ -75,7 +79,7 @@ def _nodes(job: CheckedJob, i: int, group: EngineGroup) -> Iterator[str]:
         )
 
 
-def _names(job: CheckedJob, groups: Sequence[EngineGroup]) -> Iterator[str]:
+def _names(job: CheckedJob, groups: Sequence[EngineGroup]) -> Iterator[Finding]:
     first: dict[str, int] = {}
     for i, group in enumerate(groups):
         if group.name in first:
@@ -89,7 +93,7 @@ def _names(job: CheckedJob, groups: Sequence[EngineGroup]) -> Iterator[str]:
         yield _wrong(job, i, "name", "this name is reserved for all policy groups together")
 
 
-def _roles(job: CheckedJob, groups: Sequence[EngineGroup]) -> Iterator[str]:
+def _roles(job: CheckedJob, groups: Sequence[EngineGroup]) -> Iterator[Finding]:
     roles = Counter(g.role for g in groups)
     for one, other in (("prefill", "decode"), ("decode", "prefill")):
         i = next((i for i, g in enumerate(groups) if g.role == one), None)
@@ -99,10 +103,10 @@ def _roles(job: CheckedJob, groups: Sequence[EngineGroup]) -> Iterator[str]:
             yield _wrong(job, i or 0, "role", f"only one {one} group is allowed")
     if not roles["regular"] and not roles["prefill"] and not roles["decode"]:
         rule = "no group serves the policy; add a regular group, or a prefill and a decode group"
-        yield f"{rule}: {TABLE} ({job.resolved.origins[TABLE]})"
+        yield refusal(f"{rule}: {TABLE} ({job.resolved.origins[TABLE]})")
 
 
-def min_engines(job: CheckedJob) -> Iterator[str]:
+def min_engines(job: CheckedJob) -> Iterator[Finding]:
     rollout = job.resolved.sections.rollout
     engines = policy_engines(engine_groups(rollout)) + len(rollout.external_urls)
     if engines > 0 and not 1 <= rollout.min_engines <= engines:
@@ -113,7 +117,7 @@ def min_engines(job: CheckedJob) -> Iterator[str]:
         )
 
 
-def engine_gpus(job: CheckedJob) -> Iterator[str]:
+def engine_gpus(job: CheckedJob) -> Iterator[Finding]:
     """The SGLang arguments that say how many GPUs an engine takes, and which."""
     rollout = job.resolved.sections.rollout
     for i, group in enumerate(engine_groups(rollout)):
@@ -154,7 +158,7 @@ def _gpu_arguments(arguments: Sequence[str], nodes: int) -> str | None:
     return None
 
 
-def placement(job: CheckedJob) -> Iterator[str]:
+def placement(job: CheckedJob) -> Iterator[Finding]:
     """Colocated trainers run on the devices of the engines and on no others."""
     rollout = job.resolved.sections.rollout
     if rollout.placement != "colocated":
@@ -184,6 +188,6 @@ def _same_path(a: str, b: str) -> bool:
     return bool(b) and os.path.realpath(a) == os.path.realpath(b)
 
 
-def _wrong(job: CheckedJob, i: int, key: str, rule: str) -> str:
+def _wrong(job: CheckedJob, i: int, key: str, rule: str) -> Finding:
     value = getattr(job.resolved.sections.rollout.groups[i], key)
-    return f"{rule}: {TABLE}[{i}].{key} = {value!r} ({job.resolved.origins[TABLE]})"
+    return refusal(f"{rule}: {TABLE}[{i}].{key} = {value!r} ({job.resolved.origins[TABLE]})")

@@ -17,6 +17,12 @@ from torchtitan_rl_ft.config.planning.job_plan import JobPlan
 from torchtitan_rl_ft.config.ranges import POSITIVE, Range
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.schema.keys import load_schema
+from torchtitan_rl_ft.job.preflight.findings import (
+    Finding,
+    mistake,
+    refusal,
+    warning,
+)
 
 
 def is_url(text: str, schemes: tuple[str, ...] = ("http", "https")) -> bool:
@@ -44,15 +50,6 @@ class Machine:
 
 
 @dataclass(frozen=True)
-class Mistake:
-    """A reason to refuse a job that could run. A run that already has it may continue."""
-
-    text: str
-    keys: tuple[str, ...]
-    """The run has the mistake if it has the job's values for these."""
-
-
-@dataclass(frozen=True)
 class CheckedJob:
     resolved: Resolved
     machine: Machine
@@ -68,24 +65,33 @@ class CheckedJob:
         """With the roles that a debug mode leaves out, whose keys must be valid too."""
         return JobPlan.of(self.resolved.sections, DebugMode.NONE)
 
-    def broken(self, rule: str, *paths: str) -> str:
-        """`rule: key = value (origin), key = value (origin)`."""
+    def broken(self, rule: str, *paths: str, hint: str = "") -> Finding:
+        """Refuse the job, because the keys in `paths` break `rule`."""
+        return refusal(self.describe(rule, *paths) + hint)
+
+    def mistake(self, rule: str, *paths: str) -> Finding:
+        """Refuse the job, unless its run already has these values for `paths`."""
+        return mistake(self.describe(rule, *paths), paths)
+
+    def warning(self, rule: str, *paths: str) -> Finding:
+        """Warn of the values of `paths`."""
+        return warning(self.describe(rule, *paths))
+
+    def describe(self, rule: str, *paths: str) -> str:
+        """Return `rule: key = value (origin), key = value (origin)`."""
         return f"{rule}: {', '.join(self.resolved.where(p) for p in paths)}"
 
-    def mistake(self, rule: str, *paths: str) -> Mistake:
-        return Mistake(self.broken(rule, *paths), paths)
-
-    def within(self, allowed: Range, section: str, *keys: str) -> Iterator[str]:
+    def within(self, allowed: Range, section: str, *keys: str) -> Iterator[Finding]:
         for key in keys:
             path = f"{section}.{key}"
             value = self.resolved.get(path)
             if value is not None and not allowed.contains(value):
                 yield self.broken(f"{path} must {allowed.rule}", path)
 
-    def positive(self, section: str, *keys: str) -> Iterator[str]:
+    def positive(self, section: str, *keys: str) -> Iterator[Finding]:
         return self.within(POSITIVE, section, *keys)
 
-    def runnable(self, path: str) -> Iterator[str]:
+    def runnable(self, path: str) -> Iterator[Finding]:
         """Check that this host can run the command in the key `path`, if it has one."""
         try:
             argv = argv_of(self.resolved.get(path))
@@ -104,7 +110,7 @@ class CheckedJob:
             if re.fullmatch(r"[\w./][\w./-]*\.(py|sh)", script) and not self.machine.exists(script):
                 yield self.broken(f"there is no file {script}; correct the path", path)
 
-    def declared_ranges(self, *sections: str) -> Iterator[str]:
+    def declared_ranges(self, *sections: str) -> Iterator[Finding]:
         """Check the ranges that keys declare in their annotations; by default in all sections."""
         for key in load_schema().all_keys():
             if key.range and (not sections or key.section in sections):

@@ -11,6 +11,9 @@ from torchtitan_rl_ft.config.derived.debug_mode import (
     template_problem,
 )
 from torchtitan_rl_ft.config.errors import near_miss
+from torchtitan_rl_ft.job.preflight.findings import (
+    Finding,
+)
 from torchtitan_rl_ft.job.preflight.rules.job import CheckedJob
 
 CHECKPOINT_STATES = ("model", "optimizer", "lr_scheduler", "train_state", "rng")
@@ -20,7 +23,7 @@ SAVE, LOAD = "rollout.save_debug_rollout_data", "rollout.load_debug_rollout_data
 TRAIN, MODE = "rollout.save_debug_train_data", "rollout.debug_mode"
 
 
-def saved_optimizer(job: CheckedJob) -> Iterator[str]:
+def saved_optimizer(job: CheckedJob) -> Iterator[Finding]:
     if not job.resolved.sections.recovery.save_optimizer and not _stateless_optimizer(job):
         groups = "optimizer.param_groups"
         yield job.broken(
@@ -31,7 +34,7 @@ def saved_optimizer(job: CheckedJob) -> Iterator[str]:
         )
 
 
-def resumable(job: CheckedJob) -> Iterator[str]:
+def resumable(job: CheckedJob) -> Iterator[Finding]:
     """A journal needs checkpoints from which training can resume exactly."""
     excluded = job.resolved.get("checkpoint.exclude_from_loading")
     for name in excluded:
@@ -75,7 +78,7 @@ def _stateless_optimizer(job: CheckedJob) -> bool:
     )
 
 
-def dump_files(job: CheckedJob) -> Iterator[str]:
+def dump_files(job: CheckedJob) -> Iterator[Finding]:
     """Each path must give one file per step, and training dumps must not overwrite the others."""
     folder = job.resolved.run_folder.path
     found: dict[str, str] = {}
@@ -92,7 +95,7 @@ def dump_files(job: CheckedJob) -> Iterator[str]:
         found[file] = path
 
 
-def debug_modes(job: CheckedJob) -> Iterator[str]:
+def debug_modes(job: CheckedJob) -> Iterator[Finding]:
     rollout = job.resolved.sections.rollout
     if rollout.debug_mode == DebugMode.ROLLOUT_ONLY:
         if rollout.load_debug_rollout_data:

@@ -19,10 +19,14 @@ from torchtitan_rl_ft.config.markers import PLUGIN
 from torchtitan_rl_ft.config.overlay import FLAT_OPTIMIZER
 from torchtitan_rl_ft.config.ranges import BELOW_ONE, NOT_NEGATIVE
 from torchtitan_rl_ft.config.sections.data import paths_of
+from torchtitan_rl_ft.job.preflight.findings import (
+    Finding,
+    refusal,
+)
 from torchtitan_rl_ft.job.preflight.rules.job import CheckedJob
 
 
-def algorithm(job: CheckedJob) -> Iterator[str]:
+def algorithm(job: CheckedJob) -> Iterator[Finding]:
     rl = job.resolved.sections.rl
     if rl.mode != "sync" and rl.max_policy_age == 0:
         yield job.broken(
@@ -85,7 +89,7 @@ def algorithm(job: CheckedJob) -> Iterator[str]:
         yield from _teacher(job)
 
 
-def _teacher(job: CheckedJob) -> Iterator[str]:
+def _teacher(job: CheckedJob) -> Iterator[Finding]:
     rl, rollout = job.resolved.sections.rl, job.resolved.sections.rollout
     if not teacher_group(job.resolved.sections) and debug_mode(rollout) is not DebugMode.TRAIN_ONLY:
         frozen = ", ".join(group.name for group in rollout.groups if group.role == "frozen")
@@ -109,7 +113,7 @@ def _teacher(job: CheckedJob) -> Iterator[str]:
         )
 
 
-def plug_ins(job: CheckedJob) -> Iterator[str]:
+def plug_ins(job: CheckedJob) -> Iterator[Finding]:
     rl = job.resolved.sections.rl
     rewards = reward_specs(rl.reward)
     config = job.resolved.sections
@@ -137,12 +141,12 @@ def plug_ins(job: CheckedJob) -> Iterator[str]:
         for text in [] if table.reward == "" else own.specs or [""] * (not may_lack):
             if problem := _plug_in_problem(job, "rl.reward", text):
                 problem = problem.replace("rl.reward", "it", 1)
-                yield f"{where}.reward = {table.reward!r} ({origin}): {problem}"
+                yield refusal(f"{where}.reward = {table.reward!r} ({origin}): {problem}")
         if table.reward_weights and len(own.weights) != len(own.specs):
-            yield f"{where}.reward_weights ({origin}): give one weight for each reward"
+            yield refusal(f"{where}.reward_weights ({origin}): give one weight for each reward")
 
 
-def _plug_in(job: CheckedJob, path: str, text: str) -> Iterator[str]:
+def _plug_in(job: CheckedJob, path: str, text: str) -> Iterator[Finding]:
     if problem := _plug_in_problem(job, path, text):
         yield job.broken(problem, path)
 
@@ -159,7 +163,7 @@ def _plug_in_problem(job: CheckedJob, path: str, text: str) -> str:
     return ""
 
 
-def optimizer(job: CheckedJob) -> Iterator[str]:
+def optimizer(job: CheckedJob) -> Iterator[Finding]:
     yield from job.positive("optimizer", "lr", "eps")
     if not job.resolved.get("training.max_norm") > 0:
         yield job.broken(

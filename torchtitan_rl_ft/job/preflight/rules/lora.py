@@ -11,7 +11,12 @@ from torchtitan_rl_ft.config.derived.converted_model import adapter_tokenizer
 from torchtitan_rl_ft.config.derived.lora import PATH_KEY, job_lora
 from torchtitan_rl_ft.config.derived.model_folder import KEY, preview_folder, source_folder
 from torchtitan_rl_ft.config.errors import ConfigError
-from torchtitan_rl_ft.job.preflight.rules.job import CheckedJob, Mistake
+from torchtitan_rl_ft.job.preflight.findings import (
+    Finding,
+    mistake,
+    refusal,
+)
+from torchtitan_rl_ft.job.preflight.rules.job import CheckedJob
 from torchtitan_rl_ft.models.hf_config import ModelConfigError
 from torchtitan_rl_ft.models.peft import other_base, read_config
 
@@ -22,7 +27,7 @@ _REFUSED = {
 }
 
 
-def problems(job: CheckedJob) -> Iterator[str]:
+def problems(job: CheckedJob) -> Iterator[Finding]:
     resolved, section = job.resolved, job.resolved.sections.lora
     if not section.enabled:
         return
@@ -39,21 +44,21 @@ def problems(job: CheckedJob) -> Iterator[str]:
         yield job.broken(rule, PATH_KEY, "rollout.debug_mode")
 
 
-def mistakes(job: CheckedJob) -> Iterator[Mistake]:
+def mistakes(job: CheckedJob) -> Iterator[Finding]:
     if path := job.resolved.get(PATH_KEY):
         with contextlib.suppress(ModelConfigError, OSError):  # `problems` reports these
             if text := other_base(read_config(Path(path)), job.resolved.get(KEY)):
-                yield Mistake(f"{job.resolved.where(PATH_KEY)}: {text}", (PATH_KEY, KEY))
+                yield mistake(f"{job.resolved.where(PATH_KEY)}: {text}", (PATH_KEY, KEY))
 
 
-def _misfits(job: CheckedJob) -> Iterator[str]:
+def _misfits(job: CheckedJob) -> Iterator[Finding]:
     """A hub model is compared with the adapter when it is fetched."""
     resolved = job.resolved
     try:
         if path := resolved.get(PATH_KEY):
             read_config(Path(path))
     except (ModelConfigError, OSError) as e:
-        yield f"{resolved.where(PATH_KEY)}: {e}"
+        yield refusal(f"{resolved.where(PATH_KEY)}: {e}")
         return
     # The rules of [model] report its own problems.
     with tempfile.TemporaryDirectory() as scratch, contextlib.suppress(ModelConfigError):
@@ -63,4 +68,4 @@ def _misfits(job: CheckedJob) -> Iterator[str]:
             adapter_tokenizer(resolved)
             job_lora(resolved, folder)
         except ConfigError as e:
-            yield str(e)
+            yield refusal(str(e))

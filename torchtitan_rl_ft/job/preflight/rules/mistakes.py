@@ -9,12 +9,16 @@ from torchtitan_rl_ft.config.derived.debug_mode import DebugMode, debug_mode
 from torchtitan_rl_ft.config.derived.groups import engine_groups, takes_versions
 from torchtitan_rl_ft.config.derived.sglang_arguments import SGLangArguments
 from torchtitan_rl_ft.config.origins import Source
-from torchtitan_rl_ft.job.preflight.rules.job import CheckedJob, Mistake
+from torchtitan_rl_ft.job.preflight.findings import (
+    Finding,
+    mistake,
+)
+from torchtitan_rl_ft.job.preflight.rules.job import CheckedJob
 
 WIDE_CLIP = 0.05
 
 
-def no_gradient(job: CheckedJob) -> Iterator[Mistake]:
+def no_gradient(job: CheckedJob) -> Iterator[Finding]:
     rl, rollout = job.resolved.sections.rl, job.resolved.sections.rollout
     other_terms = rl.teacher or rl.advantage_function or rl.loss_function
     if other_terms or not rl.check_reward or debug_mode(rollout) is not DebugMode.NONE:
@@ -30,7 +34,7 @@ def no_gradient(job: CheckedJob) -> Iterator[Mistake]:
         yield job.mistake(f"greedy samples are all equal, {end}", key)
 
 
-def seeds(job: CheckedJob) -> Iterator[Mistake]:
+def seeds(job: CheckedJob) -> Iterator[Finding]:
     """Jobs that differ only in one of these seeds would give the same model."""
     resolved, model = job.resolved, job.resolved.sections.model
     if resolved.is_set("rl.seed"):
@@ -44,7 +48,7 @@ def seeds(job: CheckedJob) -> Iterator[Mistake]:
         yield job.mistake(rule, "model.init_seed")
 
 
-def narrow_clip(job: CheckedJob) -> Iterator[Mistake]:
+def narrow_clip(job: CheckedJob) -> Iterator[Finding]:
     rl = job.resolved.sections.rl
     if rl.clip_against == "engine" and max(rl.clip_ratio_low, rl.clip_ratio_high) <= WIDE_CLIP:
         yield job.mistake(
@@ -56,7 +60,7 @@ def narrow_clip(job: CheckedJob) -> Iterator[Mistake]:
         )
 
 
-def initial_weights(job: CheckedJob) -> Iterator[Mistake]:
+def initial_weights(job: CheckedJob) -> Iterator[Finding]:
     keys = "checkpoint.initial_load_path", "checkpoint.enable"
     if job.resolved.get(keys[0]) and not job.resolved.get(keys[1]):
         rule = (
@@ -66,7 +70,7 @@ def initial_weights(job: CheckedJob) -> Iterator[Mistake]:
         yield job.mistake(rule, *keys)
 
 
-def inherited_dtype(job: CheckedJob) -> Iterator[Mistake]:
+def inherited_dtype(job: CheckedJob) -> Iterator[Finding]:
     """A file for LoRA may store the frozen base in bfloat16."""
     resolved, keys = job.resolved, ("training.dtype", "lora.rank")
     dtype, rank = (resolved.origins[key].source is Source.COMMAND_LINE for key in keys)
@@ -76,7 +80,7 @@ def inherited_dtype(job: CheckedJob) -> Iterator[Mistake]:
         yield job.mistake(rule, *keys)
 
 
-def line_breaks(job: CheckedJob) -> Iterator[Mistake]:
+def line_breaks(job: CheckedJob) -> Iterator[Finding]:
     """A template that also has a real line break means what it says, and so does `\\neq`."""
     data = job.resolved.sections.data
     templates = [("data.prompt_template", data.prompt_template)]
@@ -91,7 +95,7 @@ def line_breaks(job: CheckedJob) -> Iterator[Mistake]:
             )
 
 
-def short_context(job: CheckedJob) -> Iterator[Mistake]:
+def short_context(job: CheckedJob) -> Iterator[Finding]:
     rollout = job.resolved.sections.rollout
     longest = rollout.max_prompt_tokens + rollout.max_response_tokens
     for group in filter(takes_versions, engine_groups(rollout)):
@@ -105,4 +109,4 @@ def short_context(job: CheckedJob) -> Iterator[Mistake]:
             )
             limits = "rollout.max_prompt_tokens", "rollout.max_response_tokens"
             keys = (*limits, "rollout.engine_args", "rollout.groups")
-            yield Mistake(job.broken(rule, *limits), keys)
+            yield mistake(job.describe(rule, *limits), keys)

@@ -16,7 +16,12 @@ from torchtitan_rl_ft.config.derived.model_folder import (
     unused_adapter,
 )
 from torchtitan_rl_ft.config.errors import near_miss
-from torchtitan_rl_ft.job.preflight.rules.job import CheckedJob, Mistake
+from torchtitan_rl_ft.job.preflight.findings import (
+    Finding,
+    mistake,
+    refusal,
+)
+from torchtitan_rl_ft.job.preflight.rules.job import CheckedJob
 from torchtitan_rl_ft.models.families import read_architecture
 from torchtitan_rl_ft.models.files import (
     ADAPTER_FILE,
@@ -32,7 +37,7 @@ TOKENIZER_FILES = ("tokenizer.json", "tokenizer.model", "vocab.json")
 WEIGHT_FILES = (WEIGHTS_FILE, INDEX_FILE)
 
 
-def model_directory(job: CheckedJob) -> Iterator[str]:
+def model_directory(job: CheckedJob) -> Iterator[Finding]:
     """A missing directory is only a warning (`suspicious.py`) until the job starts. A hub model
     is checked when it is fetched."""
     model = job.resolved.sections.model
@@ -40,7 +45,7 @@ def model_directory(job: CheckedJob) -> Iterator[str]:
     if model.flavor not in ("tiny", "hf") and (
         hint := near_miss(model.flavor.lower(), ("tiny", "hf"))
     ):
-        yield job.broken("there is no such flavor", "model.flavor") + hint
+        yield job.broken("there is no such flavor", "model.flavor", hint=hint)
         return
     if is_hub_name(path):
         return
@@ -52,7 +57,7 @@ def model_directory(job: CheckedJob) -> Iterator[str]:
             yield job.broken(rule, KEY, "model.flavor")
     elif not job.machine.exists(path):
         if job.starting:
-            yield job.broken("the model directory does not exist", KEY) + _hint(Path(path))
+            yield job.broken("the model directory does not exist", KEY, hint=_hint(Path(path)))
     elif os.path.isfile(path):
         yield job.broken("this is a file; name the model's directory", KEY)
     elif missing := list(_missing_files(job, path)):
@@ -61,10 +66,10 @@ def model_directory(job: CheckedJob) -> Iterator[str]:
         try:
             check_model(job.resolved, Path(path))
         except (ModelConfigError, OSError) as e:
-            yield like(e, f"{job.resolved.where(KEY)}: {e}")
+            yield refusal(like(e, f"{job.resolved.where(KEY)}: {e}"))
 
 
-def context(job: CheckedJob) -> Iterator[str]:
+def context(job: CheckedJob) -> Iterator[Finding]:
     """The job's samples must fit the model's context."""
     if not job.resolved.get(KEY):
         return
@@ -75,13 +80,13 @@ def context(job: CheckedJob) -> Iterator[str]:
     try:
         check_context(job.resolved, model, rows=job.resolved.is_set("training.seq_len"))
     except ModelConfigError as e:
-        yield like(e, f"{job.resolved.where(KEY)}: {e}")
+        yield refusal(like(e, f"{job.resolved.where(KEY)}: {e}"))
 
 
-def unapplied_adapter(job: CheckedJob) -> Iterator[Mistake]:
+def unapplied_adapter(job: CheckedJob) -> Iterator[Finding]:
     with contextlib.suppress(OSError):  # a problem
         if text := unused_adapter(job.resolved, source_folder(job.resolved)):
-            yield Mistake(f"{job.resolved.where(KEY)}: {text}", ())  # a resume compares the model
+            yield mistake(f"{job.resolved.where(KEY)}: {text}", ())  # a resume compares the model
 
 
 def _missing_files(job: CheckedJob, path: str) -> Iterator[str]:

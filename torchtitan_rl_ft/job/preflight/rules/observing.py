@@ -7,12 +7,15 @@ from collections.abc import Iterator
 from torchtitan_rl_ft.config.derived.mirror import HIDDEN
 from torchtitan_rl_ft.config.derived.profile_steps import parse_steps
 from torchtitan_rl_ft.config.schema.keys import load_schema
+from torchtitan_rl_ft.job.preflight.findings import (
+    Finding,
+)
 from torchtitan_rl_ft.job.preflight.rules.job import CheckedJob, is_url
 
 OTEL_MODULES = ("opentelemetry.sdk", "opentelemetry.exporter.otlp.proto.http")
 
 
-def otel(job: CheckedJob) -> Iterator[str]:
+def otel(job: CheckedJob) -> Iterator[Finding]:
     endpoint = job.resolved.sections.otel.endpoint
     if not endpoint:
         return
@@ -27,7 +30,7 @@ def otel(job: CheckedJob) -> Iterator[str]:
         )
 
 
-def metric_sinks(job: CheckedJob) -> Iterator[str]:
+def metric_sinks(job: CheckedJob) -> Iterator[Finding]:
     yield from job.positive("metrics", "log_freq")
     for key, module in (("enable_wandb", "wandb"), ("enable_tensorboard", "tensorboard")):
         path = f"metrics.{key}"
@@ -35,18 +38,18 @@ def metric_sinks(job: CheckedJob) -> Iterator[str]:
             yield job.broken(f"{module} is not installed: pip install {module}", path)
 
 
-def on_event(job: CheckedJob) -> Iterator[str]:
+def on_event(job: CheckedJob) -> Iterator[Finding]:
     return job.runnable("observability.on_event")
 
 
-def hidden_values(job: CheckedJob) -> Iterator[str]:
+def hidden_values(job: CheckedJob) -> Iterator[Finding]:
     for key in load_schema().all_keys():
         if HIDDEN in str(job.resolved.get(key.path)):
             rule = f"the mirror gets no text that may be a secret, so set --{key.path} again"
             yield job.broken(rule, key.path)
 
 
-def profiles(job: CheckedJob) -> Iterator[str]:
+def profiles(job: CheckedJob) -> Iterator[Finding]:
     path = "observability.profile_steps"
     try:
         steps = parse_steps(job.resolved.sections.observability.profile_steps)

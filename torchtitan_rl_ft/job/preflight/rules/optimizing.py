@@ -6,7 +6,11 @@ from collections.abc import Iterator
 
 from torchtitan_rl_ft.config.derived import decay
 from torchtitan_rl_ft.config.errors import near_miss
-from torchtitan_rl_ft.job.preflight.rules.job import CheckedJob, Mistake
+from torchtitan_rl_ft.job.preflight.findings import (
+    Finding,
+    mistake,
+)
+from torchtitan_rl_ft.job.preflight.rules.job import CheckedJob
 
 _GROUPS, _FACTORY = "optimizer.param_groups", "optimizer.optimizer_factory_kwargs_by_name"
 _STEPS, _FLOOR = "training.steps", "lr_scheduler.min_lr_factor"
@@ -16,24 +20,24 @@ ARGUMENTS = {"Adam": _ADAM, "AdamW": _ADAM, "SGD": _COMMON | {"momentum", "dampe
 """What PyTorch reads from a parameter group. It accepts any other name too."""
 
 
-def mistakes(job: CheckedJob) -> Iterator[Mistake]:
+def mistakes(job: CheckedJob) -> Iterator[Finding]:
     yield from _schedule(job)
     yield from _arguments(job)
 
 
-def warnings(job: CheckedJob) -> Iterator[str]:
+def warnings(job: CheckedJob) -> Iterator[Finding]:
     """One flag may turn a file's decay off, or shorten the run for a trial."""
     resolved = job.resolved
     if (asked := decay.named_by(resolved)) and not decay.decays(resolved):
         if resolved.get(decay.RATIO) == 0:
             rule = 'the learning rate does not decay; for a decay, set decay_ratio = "none"'
-            yield job.broken(rule, *asked, decay.RATIO)
+            yield job.warning(rule, *asked, decay.RATIO)
         else:
             rule = "the learning rate does not decay, because no steps are left for that"
-            yield job.broken(rule, *asked, decay.RATIO, "lr_scheduler.warmup_steps", _STEPS)
+            yield job.warning(rule, *asked, decay.RATIO, "lr_scheduler.warmup_steps", _STEPS)
 
 
-def _schedule(job: CheckedJob) -> Iterator[Mistake]:
+def _schedule(job: CheckedJob) -> Iterator[Finding]:
     resolved = job.resolved
     ratio, total = resolved.get(decay.RATIO), resolved.get(decay.TOTAL)
     if (ratio or 0) < 0:
@@ -48,14 +52,14 @@ def _schedule(job: CheckedJob) -> Iterator[Mistake]:
         yield job.mistake(rule, decay.TOTAL, _STEPS)
 
 
-def _arguments(job: CheckedJob) -> Iterator[Mistake]:
+def _arguments(job: CheckedJob) -> Iterator[Finding]:
     get = job.resolved.get
     groups = [(g["optimizer_name"], {"lr", *g.get("optimizer_kwargs", ())}) for g in get(_GROUPS)]
     for name, arguments in groups:
         for unknown in sorted(arguments - ARGUMENTS.get(name, arguments)):
             hint = near_miss(unknown, ARGUMENTS[name]) or "; remove it"
-            text = job.broken(f"{name} has no argument {unknown!r}", _GROUPS) + hint
-            yield Mistake(text, (_GROUPS,))
+            text = job.describe(f"{name} has no argument {unknown!r}", _GROUPS) + hint
+            yield mistake(text, (_GROUPS,))
     groups = groups or [(get("optimizer.name"), {"lr", "betas", "eps", "weight_decay"})]
     for name, extra in get(_FACTORY).items():
         own = [arguments for used, arguments in groups if used == name]

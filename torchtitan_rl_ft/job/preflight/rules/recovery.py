@@ -9,10 +9,13 @@ from torchtitan_rl_ft.base.liveness.phase_limits import parse_phase_timeouts
 from torchtitan_rl_ft.config.derived.debug_mode import DebugMode, debug_mode
 from torchtitan_rl_ft.config.derived.groups import engine_groups, policy_engines
 from torchtitan_rl_ft.config.errors import near_miss
+from torchtitan_rl_ft.job.preflight.findings import (
+    Finding,
+)
 from torchtitan_rl_ft.job.preflight.rules.job import CheckedJob
 
 
-def early_exits(job: CheckedJob) -> Iterator[str]:
+def early_exits(job: CheckedJob) -> Iterator[Finding]:
     keys = ("exit_signal_handler", "adlr_autoresume", "exit_duration_in_mins", "exit_interval")
     for path in filter(job.resolved.get, (f"recovery.{key}" for key in keys)):
         if debug_mode(job.resolved.sections.rollout) is not DebugMode.NONE:
@@ -26,7 +29,7 @@ def early_exits(job: CheckedJob) -> Iterator[str]:
                 yield job.broken("a job that exits early must save checkpoints", path, key)
 
 
-def standby_trainers(job: CheckedJob) -> Iterator[str]:
+def standby_trainers(job: CheckedJob) -> Iterator[Finding]:
     standby, rollout = job.resolved.sections.recovery.standby, job.resolved.sections.rollout
     key = "recovery.standby"
     if standby == "none":
@@ -52,7 +55,7 @@ def standby_trainers(job: CheckedJob) -> Iterator[str]:
         )
 
 
-def phase_timeouts(job: CheckedJob) -> Iterator[str]:
+def phase_timeouts(job: CheckedJob) -> Iterator[Finding]:
     try:
         timeouts_s = parse_phase_timeouts(job.resolved.sections.recovery.phase_timeouts)
     except ValueError as e:
@@ -69,7 +72,7 @@ def phase_timeouts(job: CheckedJob) -> Iterator[str]:
             )
 
 
-def numeric_guards(job: CheckedJob) -> Iterator[str]:
+def numeric_guards(job: CheckedJob) -> Iterator[Finding]:
     recovery, ft = job.resolved.sections.recovery, job.resolved.sections.fault_tolerance
     alone = not ft.enable or ft.replica_groups < 2
     for key, on in (
@@ -92,7 +95,7 @@ def numeric_guards(job: CheckedJob) -> Iterator[str]:
         )
 
 
-def chaos(job: CheckedJob) -> Iterator[str]:
+def chaos(job: CheckedJob) -> Iterator[Finding]:
     """The command parses the faults themselves, because this layer cannot import `chaos`."""
     section = job.resolved.sections.chaos
     planned = section.faults or section.mtbf_s or section.replay

@@ -13,6 +13,9 @@ from torchtitan_rl_ft.config.markers import NoEffect
 from torchtitan_rl_ft.config.ranges import BELOW_ONE, NOT_NEGATIVE, ZERO_TO_ONE
 from torchtitan_rl_ft.config.schema.keys import load_schema
 from torchtitan_rl_ft.config.sections.fault_tolerance import HEARTBEAT_INTERVAL_MS
+from torchtitan_rl_ft.job.preflight.findings import (
+    Finding,
+)
 from torchtitan_rl_ft.job.preflight.rules.job import CheckedJob
 
 FT = "fault_tolerance"
@@ -20,7 +23,7 @@ SEMI_SYNC_METHODS = ("local_sgd", "diloco")
 PROCESS_GROUPS = ("gloo", "nccl")
 
 
-def torchft_installed(job: CheckedJob) -> Iterator[str]:
+def torchft_installed(job: CheckedJob) -> Iterator[Finding]:
     if job.resolved.sections.fault_tolerance.enable and not job.machine.has_module("torchft"):
         yield job.broken(
             "torchft is not installed: pip install 'torchtitan_rl_ft[torchft]'",
@@ -28,7 +31,7 @@ def torchft_installed(job: CheckedJob) -> Iterator[str]:
         )
 
 
-def replica_groups(job: CheckedJob) -> Iterator[str]:
+def replica_groups(job: CheckedJob) -> Iterator[Finding]:
     ft, groups = job.resolved.sections.fault_tolerance, f"{FT}.replica_groups"
     yield from _process_group(job)
     if ":" in ft.heal_address and not has_port(ft.heal_address):
@@ -49,7 +52,7 @@ def replica_groups(job: CheckedJob) -> Iterator[str]:
             yield job.broken(f"{path} must be 0 or equal to {entry.equals}", path, entry.equals)
 
 
-def _process_group(job: CheckedJob) -> Iterator[str]:
+def _process_group(job: CheckedJob) -> Iterator[Finding]:
     ft, key = job.resolved.sections.fault_tolerance, f"{FT}.process_group"
     if ft.process_group not in PROCESS_GROUPS:
         hint = near_miss(ft.process_group, PROCESS_GROUPS)
@@ -61,7 +64,7 @@ def _process_group(job: CheckedJob) -> Iterator[str]:
         yield job.broken(rule, key, offload)
 
 
-def needed_gpus(job: CheckedJob) -> Iterator[str]:
+def needed_gpus(job: CheckedJob) -> Iterator[Finding]:
     """For a process that is about to start trainers. Other roles and `check` may lack GPUs."""
     if not job.plan.trains or on_gpus(job.resolved.values):
         return
@@ -73,13 +76,13 @@ def needed_gpus(job: CheckedJob) -> Iterator[str]:
         yield job.broken(rule, f"{FT}.process_group")
 
 
-def timeouts(job: CheckedJob) -> Iterator[str]:
+def timeouts(job: CheckedJob) -> Iterator[Finding]:
     """Each timeout must expire before the ones that wait for it."""
 
     def seconds(path: str) -> float:
         return limit_order.seconds(job.resolved.get, path)
 
-    def shorter(path: str, why: str, other: str) -> Iterator[str]:
+    def shorter(path: str, why: str, other: str) -> Iterator[Finding]:
         if seconds(path) >= seconds(other):
             yield job.broken(f"{path} must be shorter than {other}, {why}", path, other)
 
@@ -101,7 +104,7 @@ def timeouts(job: CheckedJob) -> Iterator[str]:
             yield job.broken(f"{path} must exceed the {BEAT_S:g} s between two heartbeats", path)
 
 
-def warnings(job: CheckedJob) -> Iterator[str]:
+def warnings(job: CheckedJob) -> Iterator[Finding]:
     """Warn of time limits whose order makes a hang cost a healthy role a restart too.
 
     Such a job is not refused, because its results are right.
@@ -109,10 +112,10 @@ def warnings(job: CheckedJob) -> Iterator[str]:
     get = job.resolved.get
     for first, then, why in limit_order.hang_orders(get, job.resolved.is_set(limit_order.SILENCE)):
         if 0 < limit_order.seconds(get, then) <= limit_order.seconds(get, first):
-            yield job.broken(f"{first} should be shorter than {then}, {why}", first, then)
+            yield job.warning(f"{first} should be shorter than {then}, {why}", first, then)
 
 
-def semi_sync(job: CheckedJob) -> Iterator[str]:
+def semi_sync(job: CheckedJob) -> Iterator[Finding]:
     ft, key = job.resolved.sections.fault_tolerance, f"{FT}.semi_sync_method"
     method = ft.semi_sync_method
     if method is None:
@@ -130,7 +133,7 @@ def semi_sync(job: CheckedJob) -> Iterator[str]:
     yield from _fragments(job)
 
 
-def _fragments(job: CheckedJob) -> Iterator[str]:
+def _fragments(job: CheckedJob) -> Iterator[Finding]:
     ft = job.resolved.sections.fault_tolerance
     named = len(ft.module_fqns_per_model_fragment)
     if named and ft.num_fragments not in (1, named):

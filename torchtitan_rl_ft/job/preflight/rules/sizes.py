@@ -9,10 +9,14 @@ from torchtitan_rl_ft.config.derived import experts
 from torchtitan_rl_ft.config.loading.automatic import data_parallel_parts
 from torchtitan_rl_ft.config.loading.set_values import largest_limits
 from torchtitan_rl_ft.config.planning.layout.choices import is_automatic
+from torchtitan_rl_ft.job.preflight.findings import (
+    Finding,
+    refusal,
+)
 from torchtitan_rl_ft.job.preflight.rules.job import CheckedJob
 
 
-def parallelism(job: CheckedJob) -> Iterator[str]:
+def parallelism(job: CheckedJob) -> Iterator[Finding]:
     get, ft = job.resolved.get, job.resolved.sections.fault_tolerance
     degrees = [
         f"parallelism.{name}"
@@ -52,7 +56,7 @@ def parallelism(job: CheckedJob) -> Iterator[str]:
         )
 
 
-def expert_parallelism(job: CheckedJob) -> Iterator[str]:
+def expert_parallelism(job: CheckedJob) -> Iterator[Finding]:
     """What needs no model folder. `check_experts` compares the degree with the model."""
     get, ranks = job.resolved.get, "fault_tolerance.ranks_per_group"
     degree, copies = get(experts.DEGREE), get("parallelism.data_parallel_replicate_degree")
@@ -66,11 +70,11 @@ def expert_parallelism(job: CheckedJob) -> Iterator[str]:
         yield job.broken(rule, experts.DEGREE, ranks)
 
 
-def batch(job: CheckedJob) -> Iterator[str]:
+def batch(job: CheckedJob) -> Iterator[Finding]:
     rl, ft = job.resolved.sections.rl, job.resolved.sections.fault_tolerance
     yield from job.positive("training", "local_batch_size", "seq_len")
     for problem in job.positive("training", "steps"):
-        yield f"{problem}; to score a model without training, use `torchtitan eval`"
+        yield refusal(f"{problem.text}; to score a model without training, use `torchtitan eval`")
     samples = rl.groups_per_step * rl.samples_per_prompt
     degrees = job.resolved.values["parallelism"]
     parts = data_parallel_parts(ft.replica_groups, ft.ranks_per_group, degrees)
@@ -90,7 +94,7 @@ def batch(job: CheckedJob) -> Iterator[str]:
         )
 
 
-def lengths(job: CheckedJob) -> Iterator[str]:
+def lengths(job: CheckedJob) -> Iterator[Finding]:
     rollout = job.resolved.sections.rollout
     longest = rollout.max_prompt_tokens + rollout.max_response_tokens
     for path, tokens in largest_limits(job.resolved.get("data.sets")).items():

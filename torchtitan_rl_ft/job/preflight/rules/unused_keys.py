@@ -7,31 +7,37 @@ from collections.abc import Iterator
 from torchtitan_rl_ft.config.markers import Needs, OnlyDefault, Refused, Tunes, Unused
 from torchtitan_rl_ft.config.registry import base_default
 from torchtitan_rl_ft.config.schema.keys import load_schema
-from torchtitan_rl_ft.job.preflight.rules.job import CheckedJob, Mistake
+from torchtitan_rl_ft.job.preflight.findings import (
+    Finding,
+    mistake,
+    refusal,
+    warning,
+)
+from torchtitan_rl_ft.job.preflight.rules.job import CheckedJob
 
 
-def problems(job: CheckedJob) -> Iterator[str]:
+def problems(job: CheckedJob) -> Iterator[Finding]:
     for key, needed in load_schema().markers(Needs):
         if job.resolved.get(key.path) and not job.resolved.get(needed.path):
-            yield _message(job, key.path, needed.path)
+            yield refusal(_message(job, key.path, needed.path))
     for path, marker in _idle(job, Refused, changed=True):
-        yield _message(job, path, marker.condition.cause)
+        yield refusal(_message(job, path, marker.condition.cause))
     for key, marker in load_schema().markers(OnlyDefault):
         if job.resolved.is_set(key.path) and job.resolved.get(key.path) != base_default(key):
-            yield f"remove {job.resolved.where(key.path)}: {marker.reason}"
+            yield refusal(f"remove {job.resolved.where(key.path)}: {marker.reason}")
 
 
-def mistakes(job: CheckedJob) -> Iterator[Mistake]:
+def mistakes(job: CheckedJob) -> Iterator[Finding]:
     for path, marker in _idle(job, Tunes, changed=True):
         if _is_forgotten(job, marker):
             cause = marker.condition.cause
-            yield Mistake(f"{_message(job, path, cause)}: set {cause}, or remove it", (path, cause))
+            yield mistake(f"{_message(job, path, cause)}: set {cause}, or remove it", (path, cause))
 
 
-def warnings(job: CheckedJob) -> Iterator[str]:
+def warnings(job: CheckedJob) -> Iterator[Finding]:
     for path, marker in (*_idle(job, Refused, changed=False), *_idle(job, Unused, changed=True)):
         if not _is_forgotten(job, marker):
-            yield _message(job, path, marker.condition.cause)
+            yield warning(_message(job, path, marker.condition.cause))
 
 
 def _is_forgotten(job: CheckedJob, marker: Refused | Unused) -> bool:

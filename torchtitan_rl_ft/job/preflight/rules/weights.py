@@ -8,6 +8,9 @@ from collections.abc import Iterator
 
 from torchtitan_rl_ft.base.host.ports import LAST_PORT
 from torchtitan_rl_ft.config.sections.weights import WeightsSection
+from torchtitan_rl_ft.job.preflight.findings import (
+    Finding,
+)
 from torchtitan_rl_ft.job.preflight.rules.job import CheckedJob
 
 NIXL_MODULES = ("nixl_cu13", "nixl_cu12")
@@ -17,7 +20,7 @@ _PORTS = re.compile(r"(\d+)-(\d+)")
 _NAMES = re.compile(r"[A-Za-z0-9_.:@-]+(,[A-Za-z0-9_.:@-]+)*")
 
 
-def transport(job: CheckedJob) -> Iterator[str]:
+def transport(job: CheckedJob) -> Iterator[Finding]:
     rollout = job.resolved.sections.rollout
     if job.plan.on_cluster:
         yield from _on_cluster(job)
@@ -42,7 +45,7 @@ def transport(job: CheckedJob) -> Iterator[str]:
         )
 
 
-def _on_cluster(job: CheckedJob) -> Iterator[str]:
+def _on_cluster(job: CheckedJob) -> Iterator[Finding]:
     rollout, weights = job.resolved.sections.rollout, job.resolved.sections.weights
     if rollout.weight_transport == "disk":
         return
@@ -62,7 +65,7 @@ def _on_cluster(job: CheckedJob) -> Iterator[str]:
             )
 
 
-def holders(job: CheckedJob) -> Iterator[str]:
+def holders(job: CheckedJob) -> Iterator[Finding]:
     section = job.resolved.sections.weights
     yield from job.positive("weights", "holders", "piece_mb", "stall_timeout_s", "fetch_timeout_s")
     if section.stall_timeout_s >= section.fetch_timeout_s > 0:

@@ -11,18 +11,31 @@ from torchtitan_rl_ft.base.host.gpus import visible_gpus
 from torchtitan_rl_ft.config.derived import retention
 from torchtitan_rl_ft.config.derived.frozen_models import frozen_preview
 from torchtitan_rl_ft.config.derived.groups import engine_groups
+from torchtitan_rl_ft.config.derived.plugin_spec import CODE
+from torchtitan_rl_ft.config.derived.set_rewards import job_reward_specs
 from torchtitan_rl_ft.config.derived.start_state import holds_run
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.loading.automatic import on_gpus
 from torchtitan_rl_ft.config.planning.fit import shortfalls
 from torchtitan_rl_ft.job import transport as job_transport
-from torchtitan_rl_ft.job.preflight import checks, cluster, host_check
+from torchtitan_rl_ft.job.preflight import cluster, host_check
 from torchtitan_rl_ft.job.preflight.devices import require_gpus
-from torchtitan_rl_ft.job.preflight.findings import Finding, fact, refusal, warning
-from torchtitan_rl_ft.job.preflight.start import Command, Start
+from torchtitan_rl_ft.job.preflight.findings import (
+    REFUSAL,
+    WARNING,
+    Finding,
+    fact,
+    refusal,
+    texts,
+    warning,
+)
+from torchtitan_rl_ft.job.preflight.rules.replica_groups import needed_gpus
+from torchtitan_rl_ft.job.preflight.start import Start
+from torchtitan_rl_ft.job.preflight.table import Command
 from torchtitan_rl_ft.job.session import Session
 from torchtitan_rl_ft.journal.checkpoints import NOT_PINNABLE
 from torchtitan_rl_ft.models.hub import is_hub_name
+from torchtitan_rl_ft.task.rewards.programs.trial import call_timeout_s, limits_of, sandbox_problem
 from torchtitan_rl_ft.weights.transports.choice import small_memory_warning
 
 
@@ -56,8 +69,8 @@ def gpu_count(start: Start) -> Iterator[Finding]:
 
 def process_group(start: Start) -> Iterator[Finding]:
     if start.role in (None, "trainer"):
-        for problem in checks.check_trainer_host(start.job):
-            yield refusal(lack_of_gpus(start, problem))
+        for finding in needed_gpus(start.for_rules):
+            yield refusal(lack_of_gpus(start, finding.text))
 
 
 def memory(start: Start) -> Iterator[Finding]:
@@ -74,11 +87,10 @@ def cuda(start: Start) -> Iterator[Finding]:
         if sign := host_check.missing_gpus():
             yield warning(f"no GPU is visible, because {sign}")
         return
-    report = host_check.gpu_report(sections)
-    yield from map(refusal, report.problems)
-    if start.command is Command.DOCTOR and not report.problems:
+    found = host_check.gpu_findings(sections)
+    if start.command is Command.DOCTOR and not texts(found, REFUSAL):
         yield fact("torch can use the GPUs")
-    yield from (Finding("toolkit", None, text) for text in report.warnings)
+    yield from found
 
 
 def transport(start: Start) -> Iterator[Finding]:
@@ -100,7 +112,7 @@ def capacity(start: Start) -> Iterator[Finding]:
             f"to fit its disk, the job keeps only its {job.get(retention.KEEP)} newest "
             f"checkpoints, including those saved by time; set {retention.KEEP} to keep more"
         )
-    yield from host_check.capacity_report(job, start.size).findings()
+    yield from host_check.capacity_findings(job, start.size)
 
 
 def serving(start: Start) -> Iterator[Finding]:
@@ -130,3 +142,19 @@ def trainer(start: Start) -> Iterator[Finding]:
     key = "rl.kl_reference"
     if job.sections.rl.kl_coef and job.get(key) and not os.path.isdir(job.get(key)):
         yield warning(f"{job.where(key)} is not a directory here, and the trainers load it")
+
+
+def sandbox(start: Start) -> Iterator[Finding]:
+    """Check that the `code` reward can run programs here. `doctor` tries that for any job."""
+    sections, is_doctor = start.job.sections, start.command is Command.DOCTOR
+    is_needed = CODE in job_reward_specs(sections)
+    if not (is_needed or is_doctor):
+        return
+    if is_needed:
+        call_timeout_s(start.job)
+    if problem := sandbox_problem(limits_of(sections.rl)):
+        yield Finding("", REFUSAL if is_needed else WARNING, problem)
+    elif is_doctor and sections.rl.code_sandbox:
+        yield fact("the reward code can run programs in its sandbox")
+    elif is_doctor:
+        yield warning("the reward code lets programs use your files (rl.code_sandbox)")

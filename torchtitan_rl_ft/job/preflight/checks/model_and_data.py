@@ -19,10 +19,19 @@ from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.planning.model_sizes import PIXELS, image_tokens
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.job import setup
-from torchtitan_rl_ft.job.preflight.findings import Finding, fact, refusal, warning, warnings_of
+from torchtitan_rl_ft.job.preflight.findings import (
+    REFUSAL,
+    WARNING,
+    Finding,
+    fact,
+    refusal,
+    warning,
+    warnings_of,
+)
 from torchtitan_rl_ft.job.preflight.rules.job import CheckedJob, Machine
 from torchtitan_rl_ft.job.preflight.rules.model import model_directory
-from torchtitan_rl_ft.job.preflight.start import Command, Start
+from torchtitan_rl_ft.job.preflight.start import Start
+from torchtitan_rl_ft.job.preflight.table import Command
 from torchtitan_rl_ft.models.families import read_architecture
 from torchtitan_rl_ft.models.hf_config import ModelConfigError
 
@@ -53,7 +62,7 @@ def files(start: Start) -> Iterator[Finding]:
         if not start.quick:
             setup.require_tied_head(start.job)
     elif start.this_host:
-        yield from map(refusal, model_directory(CheckedJob(start.job, Machine(), starting=True)))
+        yield from model_directory(CheckedJob(start.job, Machine(), starting=True))
 
 
 def reference(start: Start) -> Iterator[Finding]:
@@ -117,7 +126,7 @@ def data(start: Start) -> Iterator[Finding]:
         if (start.this_host and start.has_model) or not isinstance(e.__context__, DataNotFound):
             raise
         text = f"the data and the reward were not checked: {e.__context__}"
-        yield Finding(MISSING_DATA, False if start.this_host else None, text)
+        yield Finding(MISSING_DATA, REFUSAL if start.this_host else WARNING, text)
     else:
         yield fact(summary)
 

@@ -32,7 +32,7 @@ def exists(start: Start) -> Iterator[Finding]:
         yield refusal(f"{job.where(KEY)}: {why}")
 
 
-def fits_model(start: Start) -> Iterator[Finding]:
+def fits(start: Start) -> Iterator[Finding]:
     """Compare the tensors of a job's checkpoint with the model's."""
     job, named = start.job, InitialCheckpoint.named_by(start.job)
     if not (named and start.plan.trains and Path(named.path, MARKER).exists()) or holds_run(job):

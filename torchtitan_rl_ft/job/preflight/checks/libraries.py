@@ -15,9 +15,14 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 from torchtitan_rl_ft.base.host.brief_command import run_briefly
+from torchtitan_rl_ft.config.derived.model_folder import model_folder
+from torchtitan_rl_ft.config.loading.automatic import on_gpus
+from torchtitan_rl_ft.config.planning.job_plan import JobPlan
 from torchtitan_rl_ft.job.preflight.findings import Finding, fact, refusal, warning
-from torchtitan_rl_ft.job.preflight.start import Command, Start
-from torchtitan_rl_ft.models.platform import versions
+from torchtitan_rl_ft.job.preflight.start import Start
+from torchtitan_rl_ft.job.preflight.table import Command
+from torchtitan_rl_ft.models.platform import fla_package, versions
+from torchtitan_rl_ft.models.size import read_dimensions
 
 PROBE_TIMEOUT_S = 10.0
 SERVER_TIMEOUT_S = 2.0
@@ -137,3 +142,19 @@ def _ask_server(url: str) -> dict[str, Any] | None:
     except (httpx.HTTPError, httpx.InvalidURL, ValueError):
         return None
     return info if isinstance(info, dict) else None
+
+
+def kernels(start: Start) -> Iterator[Finding]:
+    """Warn if trainers on GPUs lack the fast kernels of their model's recurrent layers.
+
+    `doctor` warns for any model. Ray's nodes have the same packages as this host.
+    """
+    job = start.job
+    if fla_package.installed() or not (on_gpus(job.values) and JobPlan.of(job.sections).trains):
+        return
+    model = start.size or read_dimensions(model_folder(job))
+    if start.command is Command.DOCTOR or (model and model.recurrence.layers):
+        yield warning(
+            "flash-linear-attention's kernels are not installed, so Qwen3.5 trains at about half "
+            f"its speed on GPUs: pip install {fla_package.NAME}=={fla_package.VERSION}"
+        )

@@ -21,9 +21,11 @@ from torchtitan_rl_ft.config.derived.sglang_arguments import SGLangArguments
 from torchtitan_rl_ft.config.planning.placement import engine_arguments
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.sections import EngineGroup
-from torchtitan_rl_ft.job.preflight.checks import judged
-from torchtitan_rl_ft.job.preflight.findings import Finding, refusal
-from torchtitan_rl_ft.job.preflight.rules.job import Mistake
+from torchtitan_rl_ft.job.preflight.findings import (
+    Finding,
+    mistake,
+    refusal,
+)
 from torchtitan_rl_ft.job.preflight.start import Start
 from torchtitan_rl_ft.models.hf_config import ModelConfigError
 from torchtitan_rl_ft.models.platform import sglang_cpu
@@ -40,18 +42,15 @@ def fits_policy(start: Start) -> Iterator[Finding]:
     if group is None or not start.plan.generates:
         return
     folder = frozen_preview(job.run_folder, group)
-    where, mistakes = job.where("rl.teacher"), []
     try:
-        problems = list(_too_short(job, group, folder))
-        found = _other_tokens(start, folder) if start.has_model else None
-        if isinstance(found, Mistake):
-            mistakes.append(replace(found, text=f"{where}: {found.text}"))
-        elif found:
-            problems.append(found)
+        found = list(map(refusal, _too_short(job, group, folder)))
+        if start.has_model:
+            found += _other_tokens(start, folder)
     except ModelConfigError as e:
-        problems = [like(e, str(e))]
-    yield from (refusal(like(problem, f"{where}: {problem}")) for problem in problems)
-    yield from judged(job, mistakes, continues=start.downloads).findings()
+        found = [refusal(like(e, str(e)))]
+    for finding in found:
+        text = like(finding.text, f"{job.where('rl.teacher')}: {finding.text}")
+        yield replace(finding, text=text)
 
 
 def _too_short(job: Resolved, group: EngineGroup, folder: Path) -> Iterator[str]:
@@ -77,7 +76,7 @@ def _too_short(job: Resolved, group: EngineGroup, folder: Path) -> Iterator[str]
         )
 
 
-def _other_tokens(start: Start, folder: Path) -> str | Mistake | None:
+def _other_tokens(start: Start, folder: Path) -> Iterator[Finding]:
     """The teacher reads token ids, so its chat template and its further tokens do not matter."""
     from torchtitan_rl_ft.models.tokenizer import load_tokenizer  # slow to import
     from torchtitan_rl_ft.task.chat.codec import configured_ends, reply_ends
@@ -93,19 +92,19 @@ def _other_tokens(start: Start, folder: Path) -> str | Mistake | None:
         raise ModelConfigError(f"{folder} has no tokenizer.json: save its tokenizer there")
     teacher = load_tokenizer(folder)
     if difference := _tokenizer_difference(policy, teacher):
-        return (
+        yield refusal(
             f"{folder} has another tokenizer than the policy: {difference}. Choose a teacher "
             "from the policy's model family"
         )
+        return
     theirs = configured_ends(folder, teacher)
     if ours and theirs and theirs.isdisjoint({*ours, *job.sections.rollout.stop_token_ids}):
-        return Mistake(
+        yield mistake(
             f"{folder} ends a reply with {_tokens(teacher, theirs)}, and the policy with "
             f"{_tokens(policy, ours)}, so the policy would learn not to stop. Choose another "
             "teacher, or add the teacher's end token to rollout.stop_token_ids",
             ("rl.teacher", "rollout.groups", "rollout.stop_token_ids"),
         )
-    return None
 
 
 def _tokens(tokenizer: Tokenizer, ids: set[int]) -> str:

@@ -17,12 +17,13 @@ from torchtitan_rl_ft.config.planning.layout.choices import (
     recorded_layout,
 )
 from torchtitan_rl_ft.config.planning.layout.summary import summary
-from torchtitan_rl_ft.job.preflight import checks
+from torchtitan_rl_ft.job.preflight import key_rules
 from torchtitan_rl_ft.job.preflight.auto_layout import Planner, kept_keys
+from torchtitan_rl_ft.job.preflight.checks.host import lack_of_gpus
 from torchtitan_rl_ft.job.preflight.findings import Finding, fact, warnings_of
 from torchtitan_rl_ft.job.preflight.prompt_limit import with_room_for_prompts
-from torchtitan_rl_ft.job.preflight.rows.host import lack_of_gpus
-from torchtitan_rl_ft.job.preflight.start import Command, Start
+from torchtitan_rl_ft.job.preflight.start import Start
+from torchtitan_rl_ft.job.preflight.table import Command
 from torchtitan_rl_ft.job.session import Session
 
 
@@ -54,13 +55,15 @@ def layout(start: Start) -> Iterator[Finding]:
         if not cluster.on_ray and not Session(job).has_same_gpus():
             yield from _give_up_session(start)
         fits_host = not cluster.on_ray and start.plan.devices_needed <= len(gpus)
-        if fits_host and not checks.all_problems(start.for_rules):
+        if fits_host and not key_rules.problems(start.job, starting=start.is_real):
             planner = start.with_images(Planner.of(job, quick=start.quick))
             start.job = planner.search(job, [host]).warmed(start.job)
         yield fact(summary(start.job, "a reproducible run, which keeps its layout"))
     elif cluster.on_ray and cluster.autoscale:
         yield _default_layout(start, "a cluster that grows to the job's size")
-    elif not checks.all_problems(start.for_rules):  # else the check of the keys reports them
+    elif not key_rules.problems(
+        start.job, starting=start.is_real
+    ):  # else the check of the keys reports them
         start.planner = start.with_images(Planner.of(job, quick=start.quick))
         if not cluster.on_ray:
             yield from _layout_on_host(start, start.planner, host)

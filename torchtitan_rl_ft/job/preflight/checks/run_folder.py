@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import os
 import sys
 import tempfile
 from collections.abc import Generator, Iterator
@@ -11,15 +10,14 @@ from functools import partial
 from pathlib import Path
 
 from torchtitan_rl_ft.base.exit_codes import is_transient
-from torchtitan_rl_ft.base.host.gpus import GpusBusy
 from torchtitan_rl_ft.config.derived import start_state
 from torchtitan_rl_ft.config.derived.mirror import mirror_of
 from torchtitan_rl_ft.config.derived.model_folder import preview_folder, source_folder
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.job import resuming, run_lock, setup
-from torchtitan_rl_ft.job.mirror.store import MirrorError
 from torchtitan_rl_ft.job.preflight.findings import Finding, fact, refusal, warning, warnings_of
+from torchtitan_rl_ft.job.preflight.folder_errors import obstacle, run_folder_problem
 from torchtitan_rl_ft.job.preflight.start import Start
 from torchtitan_rl_ft.job.session import Session
 from torchtitan_rl_ft.job.transport import KEY as TRANSPORT
@@ -30,39 +28,17 @@ from torchtitan_rl_ft.supervisor import ray_job
 def writable(start: Start) -> Iterator[Finding]:
     job = start.job
     ray_job.working_directory(job)
-    if problem := _run_folder_problem(job):
+    if problem := run_folder_problem(job):
         yield refusal(problem)
     else:
         yield from map(warning, setup.check_mount(job))
 
 
-def checkpoint_folder(start: Start) -> Iterator[Finding]:
+def checkpoints(start: Start) -> Iterator[Finding]:
     job = start.job
     saves = job.get("checkpoint.enable") and not job.get("checkpoint.load_only")
-    if saves and (why := _obstacle(job.run_folder.path / job.get("checkpoint.folder"))):
+    if saves and (why := obstacle(job.run_folder.path / job.get("checkpoint.folder"))):
         yield refusal(f"no checkpoint can be saved: {why}: change {job.where('checkpoint.folder')}")
-
-
-def describe_error(job: Resolved, error: OSError) -> str:
-    """The message for an OSError during a start."""
-    if isinstance(error, MirrorError | GpusBusy):
-        return str(error)
-    return _run_folder_problem(job) or (
-        f"run folder {job.run_folder.path}: {error.strerror or error}: {error.filename or ''}"
-    )
-
-
-def _run_folder_problem(job: Resolved) -> str | None:
-    why = _obstacle(job.run_folder.path)
-    return why and f"run folder {job.run_folder.path}: {why}: set job.dump_folder to another folder"
-
-
-def _obstacle(folder: Path) -> str | None:
-    """Why this user cannot create files in `folder`, which need not exist."""
-    existing = next(path for path in (folder, *folder.parents) if os.path.lexists(path))
-    if not os.path.isdir(existing):
-        return f"{existing} is not a directory"
-    return None if os.access(existing, os.W_OK | os.X_OK) else f"{existing} is not writable"
 
 
 def lock(start: Start) -> None:

@@ -38,14 +38,14 @@ def findings(start: Start) -> Iterator[Finding]:
         yield from _on_nodes(start)
         return
     found = list(_on_host(start))
-    if start.is_real and not start.failed and any(each.ok is False for each in found):
+    if start.is_real and not start.failed and any(each.refuses for each in found):
         wait_s = RESUME_WAIT_S if holds_run(start.job) else WAIT_S
         yield fact(f"waiting up to {wait_s:g} s for other processes to free the job's GPUs")
         end_s = time.monotonic() + wait_s
-        while any(each.ok is False for each in found) and time.monotonic() < end_s:
+        while any(each.refuses for each in found) and time.monotonic() < end_s:
             time.sleep(POLL_S)
             found = list(_on_host(start))
-        if refusals := [each.text for each in found if each.ok is False]:
+        if refusals := [each.text for each in found if each.refuses]:
             raise gpus.GpusBusy("; ".join(refusals))
     yield from found
 

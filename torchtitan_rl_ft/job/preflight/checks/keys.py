@@ -1,4 +1,4 @@
-"""Checks of the values of a job, through the rules in `job/preflight/rules/`."""
+"""Checks of a job's values that need more than the job, such as its script or its command."""
 
 from __future__ import annotations
 
@@ -11,9 +11,8 @@ from torchtitan_rl_ft.config.loading.file_paths import marked_values
 from torchtitan_rl_ft.config.markers import PLUGIN
 from torchtitan_rl_ft.config.urls import refuse_urls
 from torchtitan_rl_ft.job import user_code
-from torchtitan_rl_ft.job.preflight import checks
 from torchtitan_rl_ft.job.preflight.findings import Finding, fact, refusal, warning
-from torchtitan_rl_ft.job.preflight.start import Command, Start
+from torchtitan_rl_ft.job.preflight.start import Start
 from torchtitan_rl_ft.job.upgrade import kept_imports
 from torchtitan_rl_ft.task.plugins import objects, script_mark
 
@@ -41,29 +40,20 @@ def moved_imports(start: Start) -> Iterator[Finding]:
         yield from map(refusal, kept_imports.problems(start.code or user_code.read(start.job)))
 
 
-def input_rules(start: Start) -> Iterator[Finding]:
-    report = checks.check_inputs(start.job)
-    return map(refusal, report.problems) if report.problems else map(warning, report.warnings)
+def extra_rules(start: Start) -> Iterator[Finding]:
+    """Apply the rules that the command brings, from packages that this one must not import."""
+    for rule in start.extra_rules:
+        yield from map(refusal, rule(start.job))
 
 
-def rules(start: Start) -> Iterator[Finding]:
-    """On one host, `doctor` also examines a job that is invalid, unless [weights] is."""
-    job = start.job
-    if start.command is Command.DOCTOR and not start.plan.on_cluster:
-        return map(refusal, checks.check_weights(job))
-    extra = [problem for rule in start.extra_rules for problem in rule(job)]
-    return map(refusal, [*checks.all_problems(start.for_rules), *extra])
-
-
-def mistakes(start: Start) -> Iterator[Finding]:
-    return checks.all_mistakes(start.for_rules, continues=start.downloads).findings()
-
-
-def advice(start: Start) -> Iterator[Finding]:
-    """The values that were chosen for the user, and those that look wrong."""
+def choices(start: Start) -> Iterator[Finding]:
+    """Tell the values that were chosen for the user."""
     unsettled = start.is_real and start.plan.on_cluster  # its nodes may change them
     if not (unsettled or EvalRequest.of(start.job)):
         yield from map(fact, start.job.notable if start.is_real else start.job.notes)
-    yield from map(warning, checks.all_warnings(start.for_rules))
+
+
+def unused_by_role(start: Start) -> Iterator[Finding]:
+    """Warn of a key that only the supervisor applies, in a role that is started without one."""
     if start.role and start.job.sections.observability.on_event:
         yield warning("observability.on_event has no effect with --role: the supervisor runs it")

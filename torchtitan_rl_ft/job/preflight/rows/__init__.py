@@ -1,1 +1,0 @@
-"""The checks that `job/preflight/table.py` lists. Each takes a `Start`."""
