@@ -23,7 +23,9 @@ from key_effects import (
 
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.schema.keys import load_schema
+from torchtitan_rl_ft.job.preflight.input_checks import applying
 from torchtitan_rl_ft.job.preflight.inputs import opened
+from torchtitan_rl_ft.job.preflight.table import SETTINGS, WARNINGS
 from torchtitan_rl_ft.task.plugins.protocols import Prompt
 
 
@@ -308,8 +310,9 @@ def messages(folder, keys):
         return {*report.problems, *report.warnings}
     try:
         with opened(job) as inputs:
-            inputs.require_used_settings()
-            return {*report.warnings, *inputs.warnings()}
+            warnings = set(report.warnings)
+            applying.require(inputs, warnings.add, SETTINGS, WARNINGS)
+            return warnings
     except ConfigError as e:
         return set(e.problems)
 

@@ -9,8 +9,8 @@ from config_jobs import job as job_of
 from data_files import jsonl, write
 from tool_models import save_tool_model
 
+from torchtitan_rl_ft.job.preflight.input_checks import prompt_lengths
 from torchtitan_rl_ft.job.preflight.inputs import opened
-from torchtitan_rl_ft.rollout import prompt_lengths
 from torchtitan_rl_ft.task.chat import run_date
 from torchtitan_rl_ft.task.chat.codec import Codec
 from torchtitan_rl_ft.task.data import token_counts

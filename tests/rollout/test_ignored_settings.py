@@ -9,7 +9,9 @@ from data_files import jsonl, write
 
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import resolve
-from torchtitan_rl_ft.rollout import input_checks
+from torchtitan_rl_ft.job.preflight.input_checks import applying
+from torchtitan_rl_ft.job.preflight.input_checks.opened import Inputs
+from torchtitan_rl_ft.job.preflight.table import SETTINGS
 from torchtitan_rl_ft.rollout.plugins import open_source
 from torchtitan_rl_ft.task.chat.codec import Codec
 from torchtitan_rl_ft.task.plugins.protocols import PluginContext
@@ -33,7 +35,7 @@ def inputs(tmp_path, monkeypatch):
     def inputs(rows, *keys):
         write(Path("rows.jsonl"), jsonl(*({"answer": "1"} | row for row in rows)))
         job = job_of(*keys)
-        return input_checks.Inputs(job, context, codec, open_source(job.sections, context))
+        return Inputs(job, context, codec, open_source(job.sections, context))
 
     return inputs
 
@@ -54,26 +56,26 @@ def chat(*roles, text="Why?"):
 def test_only_a_run_that_began_with_an_ignored_key_may_go_on(inputs, monkeypatch, row, key, error):
     opened = inputs([row], key)
     with pytest.raises(ConfigError, match=error):
-        opened.require_used_settings()
-    monkeypatch.setattr(input_checks, "holds_run", lambda _: True)
+        applying.require(opened, pytest.fail, SETTINGS)
+    monkeypatch.setattr(f"{Inputs.__module__}.holds_run", lambda _: True)
     opened.earlier = job_of()
     with pytest.raises(ConfigError, match=error):  # the resume has added it
-        opened.require_used_settings()
+        applying.require(opened, pytest.fail, SETTINGS)
     opened.earlier = job_of(key)
-    opened.require_used_settings()
+    applying.require(opened, pytest.fail, SETTINGS)
     opened.dataset.begins_stage = True
     with pytest.raises(ConfigError, match=error):
-        opened.require_used_settings()
+        applying.require(opened, pytest.fail, SETTINGS)
 
 
 def test_a_rows_argument_must_show_in_its_rendered_prompt(inputs):
     row = {"prompt": RENDERED, "chat_template_kwargs": {"brief": True}}
     with pytest.raises(ConfigError, match="line 1: .*'brief' does not apply.*ignore_columns"):
-        inputs([row]).require_used_settings()
+        applying.require(inputs([row]), pytest.fail, SETTINGS)
     ignored = f"--data.ignore_columns={json.dumps(['chat_template_kwargs'])}"
-    inputs([row], ignored).require_used_settings()
+    applying.require(inputs([row], ignored), pytest.fail, SETTINGS)
     applied = inputs([row | {"prompt": f"{RENDERED}In short:"}], BRIEF)
-    applied.require_used_settings()
+    applying.require(applied, pytest.fail, SETTINGS)
     assert not applied.dataset.warnings
 
 
@@ -81,4 +83,4 @@ def test_one_row_outside_the_sample_may_need_the_system_prompt(inputs):
     rows = [chat(*["system"] * (n != 700), "user", text=str(n)) for n in range(1000)]
     opened = inputs(rows, SYSTEM)
     assert "is not used" in opened.dataset.warnings[0]
-    opened.require_used_settings()
+    applying.require(opened, pytest.fail, SETTINGS)

@@ -16,12 +16,14 @@ from rollout_parts import judge_of
 
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import resolve
+from torchtitan_rl_ft.job.preflight.input_checks import reward_probe
+from torchtitan_rl_ft.job.preflight.input_checks import rewards as reward_checks
+from torchtitan_rl_ft.job.preflight.input_checks.opened import Inputs
+from torchtitan_rl_ft.job.preflight.input_checks.probe_texts import open_tag, with_reference
+from torchtitan_rl_ft.job.preflight.input_checks.reward_probe import RewardProbe
 from torchtitan_rl_ft.journal.exits import ExitNote
 from torchtitan_rl_ft.models.tiny import make_tiny_model
-from torchtitan_rl_ft.rollout import input_checks, reward_probe
 from torchtitan_rl_ft.rollout.plugins import open_source
-from torchtitan_rl_ft.rollout.probe_texts import open_tag, with_reference
-from torchtitan_rl_ft.rollout.reward_probe import RewardProbe
 from torchtitan_rl_ft.task.chat.codec import Codec
 from torchtitan_rl_ft.task.plugins.protocols import PluginContext, Prompt
 from torchtitan_rl_ft.task.rewards.answers import exact_match
@@ -147,8 +149,8 @@ def start(tmp_path, monkeypatch):
     async def start(reward, *keys, data="sums.csv"):
         job, warnings = resolve(["--rl.reward", reward, "--data.path", data, *keys]), []
         source = open_source(job.sections, context)
-        position, inputs = source.state_dict(), input_checks.Inputs(job, context, codec, source)
-        await input_checks.check_once_per_job(
+        position, inputs = source.state_dict(), Inputs(job, context, codec, source)
+        await reward_checks.check_once_per_job(
             inputs, ExitNote(Path("note"), "job"), warnings.append
         )
         assert source.state_dict() == position
@@ -199,7 +201,7 @@ async def test_a_slow_reward_is_checked_on_one_whole_row(probe, monkeypatch):
 
 
 async def test_a_reward_that_hangs_delays_the_start_only_by_its_own_limit(start, monkeypatch):
-    monkeypatch.setattr(input_checks, "LIMIT_S", 0.01)
+    monkeypatch.setattr(reward_checks, "LIMIT_S", 0.01)
     (warning,) = await start("checked_rewards:hangs", "--rl.reward_timeout_s=0.1")
     assert "goes on with fewer rows" in warning
 
@@ -218,13 +220,13 @@ async def test_the_check_lets_the_functions_of_a_file_share_their_state(tmp_path
     job = resolve(["--rl.reward", "pair.py:parse,pair.py:correct", "--data.path", "sums.csv"])
     codec = Codec.of(model := make_tiny_model(tmp_path / "model", 0))
     context = PluginContext(0, codec.tokenizer, model)
-    inputs = input_checks.Inputs(job, context, codec, open_source(job.sections, context))
-    await inputs.check_reward_in_worker(pytest.fail)
+    inputs = Inputs(job, context, codec, open_source(job.sections, context))
+    await reward_checks.check_reward_in_worker(inputs, pytest.fail)
 
 
 async def test_checks_that_do_not_finish_let_nothing_train(start, monkeypatch):
     with monkeypatch.context() as patch:
-        patch.setattr(input_checks.RewardProbe, "run", mock.Mock(side_effect=KeyError("level")))
+        patch.setattr(reward_checks.RewardProbe, "run", mock.Mock(side_effect=KeyError("level")))
         with pytest.raises(RuntimeError, match="did not finish: .*level.*rl.check_reward = false"):
             await start("exact_match")
     with pytest.raises(ConfigError, match="has no 'absent'"):

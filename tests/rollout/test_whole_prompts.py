@@ -17,6 +17,7 @@ from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.config.sections import Sections
 from torchtitan_rl_ft.config.sections.rl import RLSection
 from torchtitan_rl_ft.config.sections.rollout import RolloutSection
+from torchtitan_rl_ft.job.preflight import input_checks
 from torchtitan_rl_ft.job.preflight.inputs import check_data, opened, preview
 from torchtitan_rl_ft.job.preflight.prompt_limit import KEY, with_room_for_prompts
 from torchtitan_rl_ft.models.hub import HubModel
@@ -109,7 +110,7 @@ def test_a_resume_raises_the_limit_only_if_it_drops_no_prompts(job):
 def test_large_data_is_checked_by_its_extremes(job, tmp_path, monkeypatch):
     monkeypatch.setattr(extremes, "CHECKED_ROWS", 4)
     monkeypatch.setattr(extremes, "KEPT", 3)
-    monkeypatch.setattr("torchtitan_rl_ft.rollout.input_checks.MEASURED_ROWS", 2)
+    monkeypatch.setattr(f"{input_checks.__name__}.opened.MEASURED_ROWS", 2)
     assert job([*sums(30, 300), row(1600), *sums(300, 400)]).get(KEY) == 2000
     refusal = "{{ raise_exception('No system role') if messages[0].role == 'system' }}"
     save_tokenizer(tmp_path / "model", chat_template=refusal + CHATML)
@@ -135,7 +136,7 @@ def test_an_epoch_lacks_a_lost_row_that_no_sample_has(job, tmp_path, monkeypatch
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     monkeypatch.setattr(extremes, "CHECKED_ROWS", checked)
     monkeypatch.setattr(extremes, "KEPT", 1)
-    monkeypatch.setattr("torchtitan_rl_ft.rollout.input_checks.MEASURED_ROWS", 1)
+    monkeypatch.setattr(f"{input_checks.__name__}.opened.MEASURED_ROWS", 1)
     lost = "raise_exception('No')" if "skip" in key else "'x' * 60"
     template = "{{ LOST if messages[0].content == '7+1' else messages[0].content }}"
     save_tool_model(tmp_path / "model", template.replace("LOST", lost), ())

@@ -26,6 +26,9 @@ from torchtitan_rl_ft.config.derived.converted_model import converted_preview
 from torchtitan_rl_ft.config.derived.set_rewards import job_reward_specs, set_rewards
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
+from torchtitan_rl_ft.job.preflight.findings import Warn
+from torchtitan_rl_ft.job.preflight.input_checks.opened import Inputs
+from torchtitan_rl_ft.job.preflight.input_checks.rewards import WrongReward
 from torchtitan_rl_ft.job.preflight.inputs import opened
 from torchtitan_rl_ft.job.resuming import (
     ALLOW,
@@ -40,7 +43,6 @@ from torchtitan_rl_ft.journal.read_only import read_journal
 from torchtitan_rl_ft.journal.records import arrays_in_file
 from torchtitan_rl_ft.models.images.marks import marks_in
 from torchtitan_rl_ft.models.images.packs import SUFFIX, ImageLost, write_pack
-from torchtitan_rl_ft.rollout.input_checks import Inputs, Warn, WrongReward
 from torchtitan_rl_ft.rollout.judges import Judges
 from torchtitan_rl_ft.rollout.judging import load_patiently
 from torchtitan_rl_ft.rollout.plugins import epochs_per_step

@@ -36,10 +36,9 @@ from torchtitan_rl_ft.rollout.batch_builder import BatchBuilder, group_name
 from torchtitan_rl_ft.rollout.context import RolloutContext
 from torchtitan_rl_ft.rollout.episode import GroupDropped
 from torchtitan_rl_ft.rollout.group_rollout import GroupFiltered, GroupRollout, ScoredGroup
-from torchtitan_rl_ft.rollout.image_limits import require_text
 from torchtitan_rl_ft.rollout.job_environment import JobEnvironment
 from torchtitan_rl_ft.rollout.partials import PartialGroup, PartialWriter
-from torchtitan_rl_ft.rollout.prompt_lengths import TOO_LONG_REMEDY
+from torchtitan_rl_ft.rollout.prompt_limits import TOO_LONG_REMEDY, require_text
 from torchtitan_rl_ft.rollout.response_keeper import ResponseKeeper
 from torchtitan_rl_ft.rollout.schedule import Groups, Plan
 from torchtitan_rl_ft.rollout.sealing import AcceptedGroup, group_arrays

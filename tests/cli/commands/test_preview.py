@@ -102,7 +102,9 @@ def test_an_argument_that_the_chat_template_ignores_is_refused(run, monkeypatch)
     keys = "--data.chat_template=chat.jinja", '--data.chat_template_kwargs={"enable_thnking": 0}'
     code, _, err = run("run", "job.toml", *keys)
     assert code == 2 and "did you mean 'enable_thinking'?" in err and not Path("outputs").exists()
-    monkeypatch.setattr("torchtitan_rl_ft.rollout.input_checks.holds_run", lambda job: True)
+    monkeypatch.setattr(
+        "torchtitan_rl_ft.job.preflight.input_checks.opened.holds_run", lambda job: True
+    )
     code, _, err = run("preview", "job.toml", *keys)
     assert code == 0 and "does not use 'enable_thnking'" in err, err
 

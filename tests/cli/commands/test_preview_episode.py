@@ -11,8 +11,9 @@ from tool_models import call_text, save_tool_model
 from torchtitan_rl_ft import cli
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import resolve
+from torchtitan_rl_ft.job.preflight.input_checks.opened import Inputs
+from torchtitan_rl_ft.job.preflight.input_checks.rewards import check_reward_in_worker
 from torchtitan_rl_ft.job.preflight.inputs import check_data, check_inputs
-from torchtitan_rl_ft.rollout.input_checks import Inputs
 from torchtitan_rl_ft.rollout.plugins import open_source
 from torchtitan_rl_ft.task.chat.codec import Codec
 from torchtitan_rl_ft.task.plugins.protocols import PluginContext
@@ -182,5 +183,5 @@ def test_the_checks_of_a_run_do_not_even_import_the_environment(codec):
     check_data(resolved, pytest.fail)
     context = PluginContext(0, codec.tokenizer, Path("model"))
     inputs = Inputs(resolved, context, codec, open_source(resolved.sections, context))
-    asyncio.run(inputs.check_reward_in_worker(pytest.fail))
+    asyncio.run(check_reward_in_worker(inputs, pytest.fail))
     assert not calls()

@@ -9,8 +9,8 @@ from rollout_parts import context
 
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import resolve
+from torchtitan_rl_ft.job.preflight.input_checks.reward_probe import RewardProbe
 from torchtitan_rl_ft.models.tiny import make_tiny_model
-from torchtitan_rl_ft.rollout.reward_probe import RewardProbe
 from torchtitan_rl_ft.task.chat.codec import Codec
 from torchtitan_rl_ft.task.plugins.protocols import Prompt, Response
 from torchtitan_rl_ft.task.rewards.scores import Score

@@ -18,9 +18,7 @@ from torchtitan_rl_ft.job.mirror.claim import Writer
 from torchtitan_rl_ft.job.mirror.download import Download, newest_whole
 from torchtitan_rl_ft.job.mirror.identity import Identity
 from torchtitan_rl_ft.job.mirror.lineage import Lineage, another_run, is_ahead
-from torchtitan_rl_ft.job.mirror.manifest import (
-    Manifest,
-)
+from torchtitan_rl_ft.job.mirror.manifest import Manifest
 from torchtitan_rl_ft.job.mirror.store import MirrorRefused, Store
 from torchtitan_rl_ft.journal.errors import JournalError
 

@@ -4,6 +4,7 @@ table.py          the list of all start checks; runner.py runs them
 findings.py       what a check yields
 checks/           the checks that take a `Start` (start.py)
 rules/            the checks that take only the job's values; key_rules.py applies them
+input_checks/     the checks that take the opened data and tokenizer
 startup.py        what `run` does between the checks
 auto_layout.py    gives the planner of a layout its inputs
 inputs.py         opens the data, the reward and the environment

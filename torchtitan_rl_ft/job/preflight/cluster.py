@@ -21,12 +21,7 @@ from torchtitan_rl_ft.job.preflight import key_rules
 from torchtitan_rl_ft.job.preflight.auto_layout import Planner
 from torchtitan_rl_ft.job.preflight.checks import keys
 from torchtitan_rl_ft.job.preflight.connection import connect, require_extra
-from torchtitan_rl_ft.job.preflight.findings import (
-    FACT,
-    WARNING,
-    Finding,
-    fact,
-)
+from torchtitan_rl_ft.job.preflight.findings import FACT, WARNING, Finding, fact
 from torchtitan_rl_ft.job.preflight.rules.replica_groups import needed_gpus
 from torchtitan_rl_ft.job.preflight.start import Start
 from torchtitan_rl_ft.job.preflight.table import Command

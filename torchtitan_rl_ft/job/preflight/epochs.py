@@ -9,8 +9,8 @@ from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.origins import Source
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.job.preflight import key_rules
+from torchtitan_rl_ft.job.preflight.findings import Warn
 from torchtitan_rl_ft.job.preflight.inputs import opened
-from torchtitan_rl_ft.rollout.input_checks import Warn
 from torchtitan_rl_ft.task.data.records import DataNotFound
 
 EPOCHS, STEPS = "rl.epochs", "training.steps"

@@ -9,6 +9,9 @@ from typing import Any
 
 from torchtitan_rl_ft.config.errors import ConfigError
 
+Warn = Callable[[str], None]
+"""Takes the warnings of code that returns something else than findings."""
+
 
 class Severity(Enum):
     """What a finding means for the start of the job."""
@@ -89,7 +92,7 @@ def texts(findings: Iterable[Finding], severity: Severity) -> list[str]:
     return [finding.text for finding in findings if finding.severity is severity]
 
 
-def warnings_of[T](work: Callable[[Callable[[str], None]], T]) -> Generator[Finding, None, T]:
+def warnings_of[T](work: Callable[[Warn], T]) -> Generator[Finding, None, T]:
     """Call `work(warn)`, yield its warnings, and then return its result or raise its error."""
     said: list[str] = []
     try:

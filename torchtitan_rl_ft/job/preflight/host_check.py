@@ -31,12 +31,7 @@ from torchtitan_rl_ft.config.planning.text import amount, itemized
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.sections import Sections
 from torchtitan_rl_ft.job.preflight import old_gpus
-from torchtitan_rl_ft.job.preflight.findings import (
-    WARNING,
-    Finding,
-    refusal,
-    warning,
-)
+from torchtitan_rl_ft.job.preflight.findings import WARNING, Finding, refusal, warning
 from torchtitan_rl_ft.models.platform import versions
 from torchtitan_rl_ft.models.size import ModelSize
 from torchtitan_rl_ft.serving.engines import environment

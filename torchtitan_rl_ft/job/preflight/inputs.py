@@ -13,15 +13,27 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, NoReturn
 
+from torchtitan_rl_ft.base.host.stderr import say
 from torchtitan_rl_ft.base.host.terminal import printable
 from torchtitan_rl_ft.config.derived.converted_model import converted_preview
-from torchtitan_rl_ft.config.derived.model_folder import source_folder
 from torchtitan_rl_ft.config.derived.set_rewards import set_rewards
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.sections.rl import NUMBERED_ROWS
 from torchtitan_rl_ft.job.preflight import preview_episode
+from torchtitan_rl_ft.job.preflight.findings import Warn
+from torchtitan_rl_ft.job.preflight.input_checks import applying
+from torchtitan_rl_ft.job.preflight.input_checks.opened import MEASURED_ROWS, Inputs
+from torchtitan_rl_ft.job.preflight.input_checks.probe_texts import open_tag
+from torchtitan_rl_ft.job.preflight.input_checks.rewards import (
+    WrongReward,
+    check_advantages,
+    check_reward,
+    check_reward_in_worker,
+    opened_rewards,
+)
 from torchtitan_rl_ft.job.preflight.rules.evaluation import require_context
+from torchtitan_rl_ft.job.preflight.table import IMAGES, PROMPTS, SETTINGS, WARNINGS
 from torchtitan_rl_ft.job.resuming import border_of, earlier_job
 from torchtitan_rl_ft.models.images.marks import MARK, marks_in
 from torchtitan_rl_ft.models.images.packs import ImageLost
@@ -29,10 +41,8 @@ from torchtitan_rl_ft.models.tiny import make_tiny_model
 from torchtitan_rl_ft.rollout import plugins
 from torchtitan_rl_ft.rollout.environment_episode import EnvironmentEpisode
 from torchtitan_rl_ft.rollout.episode import Episode
-from torchtitan_rl_ft.rollout.input_checks import MEASURED_ROWS, Inputs, Warn, WrongReward
 from torchtitan_rl_ft.rollout.judges import Judges
 from torchtitan_rl_ft.rollout.judging import Scorer, open_environment
-from torchtitan_rl_ft.rollout.probe_texts import open_tag
 from torchtitan_rl_ft.rollout.settings import load_codec
 from torchtitan_rl_ft.task.chat import run_date
 from torchtitan_rl_ft.task.chat.stop_strings import decode
@@ -71,7 +81,7 @@ def preview(resolved: Resolved, replies: Sequence[str], warn: Warn) -> dict[str,
         if replies:
             return _with_scores(inputs, found, lambda _: replies, warn)
         try:
-            asyncio.run(inputs.check_reward_in_worker(warn))
+            asyncio.run(check_reward_in_worker(inputs, warn))
         except WrongReward:
             raise
         except ConfigError as e:  # the data can be previewed before the reward works
@@ -119,7 +129,7 @@ def check_inputs(resolved: Resolved, warn: Warn) -> str:
         )
         _require_usable_prompts(inputs, found)
         plugins.load_filter(resolved.sections.rl.filter, inputs.context)
-        inputs.check_advantages(warn)
+        check_advantages(inputs, warn)
         if not plays:
             found = _with_scores(inputs, found, _reference, warn)
     for each in found.get("sets", [found]):
@@ -153,10 +163,10 @@ def _with_scores(
 
     async def score() -> dict[str, Any]:
         scores = []
-        async with inputs.rewards(inputs.resolved, warn) as rewards:
+        async with opened_rewards(inputs, warn) as rewards:
             for view in inputs.by_set.values():
                 scores.append(await _plain_reward(view, rewards, replies(view)[-1]))
-            await inputs.check_reward(rewards, warn)
+            await check_reward(inputs, rewards, warn)
         return _joined(found, scores)
 
     return _run(inputs, warn, score())
@@ -218,7 +228,7 @@ def opened(resolved: Resolved, *, may_be_missing: bool = False) -> Generator[Inp
         inputs = Inputs(
             resolved, context, codec, source, drawn, stand_in, earlier=earlier_job(resolved)
         )
-        inputs.check_images()
+        applying.require(inputs, say, IMAGES)
         if inputs.dataset and not stand_in:
             inputs.dataset.require_used_columns()
         try:
@@ -258,7 +268,7 @@ async def _episodes(
     for name in played:
         by_set[name]["tools"] = starts[name].tools if name in starts else []
     if any(map(replies_of, inputs.by_set.values())):
-        async with inputs.rewards(inputs.resolved, warn, environments.rewards) as rewards:
+        async with opened_rewards(inputs, warn, environments.rewards) as rewards:
             for name, view in inputs.by_set.items():
                 if name not in played:
                     by_set[name] |= await _plain_reward(view, rewards, replies_of(view)[-1])
@@ -268,17 +278,12 @@ async def _episodes(
                 by_set[name] |= {"replay_difference": difference}
                 by_set[name] |= await _reward(view, rewards, episode.response(), episode)
             if len(played) < len(by_set):
-                await inputs.check_reward(rewards, warn)
+                await check_reward(inputs, rewards, warn)
     return _joined(found, list(by_set.values()))
 
 
 def _facts(inputs: Inputs, warn: Warn) -> dict[str, Any]:
-    inputs.require_used_settings()
-    inputs.require_embeddings()
-    inputs.require_whole_prompts()
-    _require_same_tower(inputs, warn)
-    for warning in inputs.warnings():
-        warn(warning)
+    applying.require(inputs, warn, SETTINGS, PROMPTS, WARNINGS)
     rl, rollout = inputs.resolved.sections.rl, inputs.resolved.sections.rollout
     data, codec, lengths = inputs.dataset, inputs.codec, inputs.lengths
     (first,) = inputs.prompts(1)
@@ -340,24 +345,6 @@ def _mixture_facts(inputs: Inputs) -> dict[str, Any]:
             }
         )
     return {"sets": sets}
-
-
-def _require_same_tower(inputs: Inputs, warn: Warn) -> None:
-    """The tower is always that of `model.hf_assets_path`, whatever weights the run starts from."""
-    job, key = inputs.resolved, "checkpoint.initial_load_path"
-    if not (inputs.has_images and job.get(key)):
-        return
-    unloaded = f"{job.where(key)} loads no vision tower"
-    remedy = "name it in model.hf_assets_path instead"
-    same = None
-    if job.get("checkpoint.initial_load_in_hf"):
-        from torchtitan_rl_ft.weights.carried import carry_the_same  # imports torch
-
-        same = carry_the_same(job.get(key), source_folder(job))
-    if same is False and not inputs.run_has(key):
-        raise ConfigError(f"{unloaded}, but its tower differs from the base model's; {remedy}")
-    if not same:
-        warn(f"{unloaded}; if its tower differs from the base model's, {remedy}")
 
 
 def _image_facts(inputs: Inputs) -> dict[str, Any]:

@@ -12,12 +12,7 @@ from dataclasses import replace
 from torchtitan_rl_ft.config.derived.start_state import holds_run
 from torchtitan_rl_ft.config.planning.layout.choices import earlier_job
 from torchtitan_rl_ft.config.resolve import Resolved
-from torchtitan_rl_ft.job.preflight.findings import (
-    MISTAKE,
-    REFUSAL,
-    WARNING,
-    Finding,
-)
+from torchtitan_rl_ft.job.preflight.findings import MISTAKE, REFUSAL, WARNING, Finding
 from torchtitan_rl_ft.job.preflight.rules.job import CheckedJob, Machine
 from torchtitan_rl_ft.job.preflight.table import KEYS, MISTAKES, TABLE, Command, Rule
 

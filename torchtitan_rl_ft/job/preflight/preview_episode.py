@@ -13,11 +13,12 @@ from typing import Any
 from torchtitan_rl_ft.base.host.terminal import printable
 from torchtitan_rl_ft.config.errors import ConfigError, listed
 from torchtitan_rl_ft.config.loading.command_line import Override
+from torchtitan_rl_ft.job.preflight.findings import Warn
+from torchtitan_rl_ft.job.preflight.input_checks.opened import Inputs
 from torchtitan_rl_ft.journal.samples import NOT_SAMPLED, Sample
 from torchtitan_rl_ft.rollout.environment_episode import EnvironmentEpisode
 from torchtitan_rl_ft.rollout.episode import GroupDropped, TokenSequence
 from torchtitan_rl_ft.rollout.episode_state import Turn
-from torchtitan_rl_ft.rollout.input_checks import Inputs, Warn
 from torchtitan_rl_ft.rollout.job_environment import JobEnvironment
 from torchtitan_rl_ft.rollout.partials import PartialGroup
 from torchtitan_rl_ft.task.chat.codec import Codec

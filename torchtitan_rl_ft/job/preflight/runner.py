@@ -10,12 +10,7 @@ from dataclasses import replace
 
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.job.preflight import key_rules
-from torchtitan_rl_ft.job.preflight.findings import (
-    FACT,
-    WARNING,
-    Finding,
-    refusal,
-)
+from torchtitan_rl_ft.job.preflight.findings import FACT, WARNING, Finding, refusal
 from torchtitan_rl_ft.job.preflight.folder_errors import describe_error
 from torchtitan_rl_ft.job.preflight.start import Start
 from torchtitan_rl_ft.job.preflight.table import TABLE, Check, Command, Need, Rule

@@ -29,13 +29,7 @@ from torchtitan_rl_ft.job.preflight.connection import require_extra
 from torchtitan_rl_ft.job.preflight.findings import FACT, REFUSAL, WARNING, Finding, Severity, texts
 from torchtitan_rl_ft.job.preflight.layout import ClusterLayout
 from torchtitan_rl_ft.job.preflight.node_facts import SurveyedNode
-from torchtitan_rl_ft.job.preflight.probes import (
-    Failed,
-    NodeProbe,
-    Silent,
-    ask_all,
-    first_problem,
-)
+from torchtitan_rl_ft.job.preflight.probes import Failed, NodeProbe, Silent, ask_all, first_problem
 from torchtitan_rl_ft.serving.engines.environment import host_problem
 from torchtitan_rl_ft.supervisor.launchers.base import PlaceLost
 from torchtitan_rl_ft.supervisor.launchers.node_health import Node

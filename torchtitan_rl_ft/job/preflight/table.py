@@ -88,6 +88,14 @@ class Rule(Check):
     """It applies only to a job that has trainers."""
 
 
+@dataclass(frozen=True)
+class InputCheck(Check):
+    """A check whose function takes a job's opened `Inputs`. Whoever opens them runs it by its name:
+    the check "data", `preview`, or the rollout role."""
+
+    commands: Command = Command(0)  # noqa: RUF009 (a flag is immutable)
+
+
 PREVIEW, CHECK, DOCTOR, RUN, ROLE, RAY_DOCTOR = Command
 JOB, FOLDER, MODEL, NODES = Need
 BOTH = CHECK | RUN
@@ -95,6 +103,9 @@ STARTS = BOTH | ROLE
 
 KEYS, MISTAKES, WARNINGS = "keys", "mistakes", "warnings"
 """The names of the rules that find refusals, mistakes and warnings."""
+
+IMAGES, SETTINGS, PROMPTS = "images", "settings", "prompts"
+"""The names of the checks that may refuse the inputs. The rollout role repeats the first two."""
 
 
 def _keys(function: str, also: Command = STARTS, *, of_layout: bool = False) -> Rule:
@@ -264,6 +275,18 @@ TABLE = (
     Check("disk", "checks.host:capacity", BOTH, NODES, after=("cluster",), slow=True, here=True),
     Check("serving", "checks.host:serving", CHECK, slow=True, here=True),
     Check("trainer start", "checks.host:trainer", CHECK, here=True),
+    # Open the data, and check its prompts. `check` also calls the reward (input_checks/rewards.py).
     Check("data", "checks.model_and_data:data", BOTH, after=(KEYS, "objects", "steps"), slow=True),
+    InputCheck(IMAGES, "input_checks.images:unsupported"),
+    InputCheck(SETTINGS, "input_checks.prompts:ignored_settings"),
+    InputCheck(PROMPTS, "input_checks.prompts:missing_embeddings"),
+    InputCheck(PROMPTS, "input_checks.prompts:long_prompts"),
+    InputCheck(PROMPTS, "input_checks.images:other_tower"),
+    InputCheck(WARNINGS, "input_checks.prompts:odd_rows"),
+    InputCheck(WARNINGS, "input_checks.prompts:kept_mistakes"),
+    InputCheck(WARNINGS, "input_checks.prompts:lost_prompts"),
+    InputCheck(WARNINGS, "input_checks.prompts:room_for_calls"),
+    InputCheck(WARNINGS, "input_checks.images:unused_pixel_limit"),
+    InputCheck(WARNINGS, "input_checks.images:shrunk_images"),
     Check("Ray", "cluster:connects", RUN, slow=True),
 )

@@ -16,11 +16,7 @@ from torchtitan_rl_ft.config.planning.job_plan import JobPlan
 from torchtitan_rl_ft.config.planning.model_sizes import size_of
 from torchtitan_rl_ft.config.planning.shared_memory import part_held
 from torchtitan_rl_ft.config.resolve import Resolved
-from torchtitan_rl_ft.job.preflight.findings import (
-    Finding,
-    refusal,
-    warning,
-)
+from torchtitan_rl_ft.job.preflight.findings import Finding, refusal, warning
 from torchtitan_rl_ft.job.preflight.probes import NodeProbe, first_problem
 from torchtitan_rl_ft.weights.manifest import stored_parameters
 from torchtitan_rl_ft.weights.transports.node_check import NodeCheck, node_problem

@@ -38,11 +38,12 @@ from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.planning import concurrency
 from torchtitan_rl_ft.config.planning.job_plan import JobPlan
 from torchtitan_rl_ft.job import failed_code
+from torchtitan_rl_ft.job.preflight.input_checks import applying
+from torchtitan_rl_ft.job.preflight.input_checks.opened import Inputs
+from torchtitan_rl_ft.job.preflight.input_checks.rewards import WrongReward, check_once_per_job
 from torchtitan_rl_ft.job.preflight.rules.evaluation import require_context
-from torchtitan_rl_ft.job.rollout_failures import (
-    end_job_if_deterministic,
-    stop_trainers_when_fatal,
-)
+from torchtitan_rl_ft.job.preflight.table import IMAGES, SETTINGS
+from torchtitan_rl_ft.job.rollout_failures import end_job_if_deterministic, stop_trainers_when_fatal
 from torchtitan_rl_ft.journal import service as ledger_service
 from torchtitan_rl_ft.journal.checkpoints import checker, finder
 from torchtitan_rl_ft.journal.dump_files import DumpInvalid, DumpWriteError
@@ -68,19 +69,13 @@ from torchtitan_rl_ft.rollout.evaluation.sets import EvaluationSet, evaluation_s
 from torchtitan_rl_ft.rollout.group_pool import GroupPool
 from torchtitan_rl_ft.rollout.group_rollout import GroupRollout
 from torchtitan_rl_ft.rollout.initial_policy import announce_initial_policy
-from torchtitan_rl_ft.rollout.input_checks import Inputs, WrongReward, check_once_per_job
 from torchtitan_rl_ft.rollout.judges import Judges
 from torchtitan_rl_ft.rollout.judging import Scorer, open_environment, open_scorer
 from torchtitan_rl_ft.rollout.loop import RolloutLoop
 from torchtitan_rl_ft.rollout.outdated_samples import reissue_outdated
 from torchtitan_rl_ft.rollout.replay import DumpReplay
 from torchtitan_rl_ft.rollout.serving_client import ServingClient
-from torchtitan_rl_ft.rollout.settings import (
-    dump_settings,
-    dump_source,
-    load_codec,
-    model_identity,
-)
+from torchtitan_rl_ft.rollout.settings import dump_settings, dump_source, load_codec, model_identity
 from torchtitan_rl_ft.rollout.stages import border_of_role
 from torchtitan_rl_ft.rollout.starvation import NothingToLearn, RolloutStalled, serving_timeout_s
 from torchtitan_rl_ft.rollout.transcript_log import TranscriptLog
@@ -335,8 +330,7 @@ async def _load_plugins(
     run_date.load(resolved.run_folder.path, record=True)
     source = plugins.open_source(resolved.sections, context, border=border_of_role(resolved))
     inputs = Inputs(resolved, context, codec, source)
-    inputs.check_images()
-    inputs.require_used_settings()
+    applying.require(inputs, warn, IMAGES, SETTINGS)
     stage = inputs.dataset.stage if inputs.dataset else FIRST_STAGE
     if inputs.dataset and journaling(resolved.sections.rollout):
         inputs.dataset.record_stage()

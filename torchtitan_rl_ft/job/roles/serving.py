@@ -24,11 +24,7 @@ from torchtitan_rl_ft.base.host.network import own_address
 from torchtitan_rl_ft.base.liveness import clock
 from torchtitan_rl_ft.base.liveness.loop_beats import beating
 from torchtitan_rl_ft.base.rpc import server
-from torchtitan_rl_ft.base.run_folder import (
-    ProcessId,
-    RunFolder,
-    start_count,
-)
+from torchtitan_rl_ft.base.run_folder import ProcessId, RunFolder, start_count
 from torchtitan_rl_ft.base.session_folder import (
     Owner,
     ServingAt,

@@ -19,8 +19,7 @@ from torchtitan_rl_ft.config.derived.evaluation import (
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.sections import Sections
 from torchtitan_rl_ft.config.sections.data import EvalSet, held_out_count
-from torchtitan_rl_ft.rollout.image_limits import require_text
-from torchtitan_rl_ft.rollout.prompt_lengths import TOO_LONG_REMEDY
+from torchtitan_rl_ft.rollout.prompt_limits import TOO_LONG_REMEDY, require_text
 from torchtitan_rl_ft.task.chat.codec import Codec
 from torchtitan_rl_ft.task.plugins.protocols import (
     DataSource,

@@ -29,7 +29,8 @@ from torchtitan_rl_ft.config.derived.model_folder import provide_model
 from torchtitan_rl_ft.config.derived.set_rewards import reward_of, set_rewards, term_names
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved
-from torchtitan_rl_ft.job.preflight.inputs import Inputs, opened
+from torchtitan_rl_ft.job.preflight.input_checks.opened import Inputs
+from torchtitan_rl_ft.job.preflight.inputs import opened
 from torchtitan_rl_ft.models.vision import is_text_model
 from torchtitan_rl_ft.rollout.evaluation.accuracy import JUDGES
 from torchtitan_rl_ft.task.data.dataset import Dataset

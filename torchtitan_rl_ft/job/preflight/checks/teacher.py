@@ -21,11 +21,7 @@ from torchtitan_rl_ft.config.derived.sglang_arguments import SGLangArguments
 from torchtitan_rl_ft.config.planning.placement import engine_arguments
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.sections import EngineGroup
-from torchtitan_rl_ft.job.preflight.findings import (
-    Finding,
-    mistake,
-    refusal,
-)
+from torchtitan_rl_ft.job.preflight.findings import Finding, mistake, refusal
 from torchtitan_rl_ft.job.preflight.start import Start
 from torchtitan_rl_ft.models.hf_config import ModelConfigError
 from torchtitan_rl_ft.models.platform import sglang_cpu

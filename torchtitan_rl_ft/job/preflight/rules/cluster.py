@@ -12,10 +12,7 @@ from torchtitan_rl_ft.config.derived.sglang_arguments import SGLangArguments
 from torchtitan_rl_ft.config.planning.placement import engine_arguments
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.sections import RolloutSection
-from torchtitan_rl_ft.job.preflight.findings import (
-    Finding,
-    refusal,
-)
+from torchtitan_rl_ft.job.preflight.findings import Finding, refusal
 from torchtitan_rl_ft.job.preflight.rules.job import CheckedJob
 
 LAUNCHER = "cluster.launcher"

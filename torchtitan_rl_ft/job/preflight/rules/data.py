@@ -10,10 +10,7 @@ from torchtitan_rl_ft.config.derived.start_state import holds_run
 from torchtitan_rl_ft.config.errors import ConfigError, listed
 from torchtitan_rl_ft.config.origins import Source
 from torchtitan_rl_ft.config.sections.data import DataSection, TrainSet, columns_of, paths_of
-from torchtitan_rl_ft.job.preflight.findings import (
-    Finding,
-    refusal,
-)
+from torchtitan_rl_ft.job.preflight.findings import Finding, refusal
 from torchtitan_rl_ft.job.preflight.rules.evaluation import naming_problems
 from torchtitan_rl_ft.job.preflight.rules.job import CheckedJob
 

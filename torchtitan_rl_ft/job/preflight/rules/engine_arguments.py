@@ -7,10 +7,7 @@ from collections.abc import Iterator, Sequence
 from torchtitan_rl_ft.config.derived.groups import engine_groups, takes_versions
 from torchtitan_rl_ft.config.derived.sglang_arguments import SGLangArguments, option
 from torchtitan_rl_ft.config.planning.placement import DEVICE_OPTIONS
-from torchtitan_rl_ft.job.preflight.findings import (
-    Finding,
-    refusal,
-)
+from torchtitan_rl_ft.job.preflight.findings import Finding, refusal
 from torchtitan_rl_ft.job.preflight.rules.job import CheckedJob
 
 SHARED = "rollout.engine_args"

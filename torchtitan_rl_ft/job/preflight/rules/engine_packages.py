@@ -12,9 +12,7 @@ from torchtitan_rl_ft.config.derived.groups import (
     engine_groups,
     transfer_backend_of,
 )
-from torchtitan_rl_ft.job.preflight.findings import (
-    Finding,
-)
+from torchtitan_rl_ft.job.preflight.findings import Finding
 from torchtitan_rl_ft.job.preflight.rules.job import CheckedJob
 
 _MOONCAKE = (("mooncake",), "mooncake-transfer-engine-cuda13")

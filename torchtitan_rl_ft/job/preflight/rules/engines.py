@@ -8,10 +8,7 @@ from urllib.parse import urlsplit
 
 from torchtitan_rl_ft.base.host.address import is_address
 from torchtitan_rl_ft.config.derived.groups import engine_groups
-from torchtitan_rl_ft.job.preflight.findings import (
-    Finding,
-    refusal,
-)
+from torchtitan_rl_ft.job.preflight.findings import Finding, refusal
 from torchtitan_rl_ft.job.preflight.rules import engine_arguments
 from torchtitan_rl_ft.job.preflight.rules.job import CheckedJob
 

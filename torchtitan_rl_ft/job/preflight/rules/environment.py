@@ -14,11 +14,7 @@ from torchtitan_rl_ft.config.markers import NO_CREDENTIALS
 from torchtitan_rl_ft.config.schema.keys import load_schema
 from torchtitan_rl_ft.config.sections.data import CODE_KEYS, ENVIRONMENT_KEYS, LIMIT_KEYS
 from torchtitan_rl_ft.config.sections.environment import EnvironmentSection
-from torchtitan_rl_ft.job.preflight.findings import (
-    Finding,
-    mistake,
-    refusal,
-)
+from torchtitan_rl_ft.job.preflight.findings import Finding, mistake, refusal
 from torchtitan_rl_ft.job.preflight.rules.engines import NO_SECRETS
 from torchtitan_rl_ft.job.preflight.rules.job import CheckedJob, is_url
 

@@ -15,11 +15,7 @@ from torchtitan_rl_ft.config.markers import FOR_EVALUATION
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.schema.keys import load_schema
 from torchtitan_rl_ft.config.sections.data import EvalSet, TrainSet
-from torchtitan_rl_ft.job.preflight.findings import (
-    Finding,
-    refusal,
-    warning,
-)
+from torchtitan_rl_ft.job.preflight.findings import Finding, refusal, warning
 from torchtitan_rl_ft.job.preflight.rules.job import CheckedJob
 from torchtitan_rl_ft.models.hf_config import read_hf_config
 from torchtitan_rl_ft.models.served_model import context_length

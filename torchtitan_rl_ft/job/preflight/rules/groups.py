@@ -20,10 +20,7 @@ from torchtitan_rl_ft.config.planning.placement import (
     engine_ranks,
 )
 from torchtitan_rl_ft.config.sections import EngineGroup
-from torchtitan_rl_ft.job.preflight.findings import (
-    Finding,
-    refusal,
-)
+from torchtitan_rl_ft.job.preflight.findings import Finding, refusal
 from torchtitan_rl_ft.job.preflight.rules.job import CheckedJob
 from torchtitan_rl_ft.models.hub import is_hub_name
 

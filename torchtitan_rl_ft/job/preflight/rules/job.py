@@ -17,12 +17,7 @@ from torchtitan_rl_ft.config.planning.job_plan import JobPlan
 from torchtitan_rl_ft.config.ranges import POSITIVE, Range
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.schema.keys import load_schema
-from torchtitan_rl_ft.job.preflight.findings import (
-    Finding,
-    mistake,
-    refusal,
-    warning,
-)
+from torchtitan_rl_ft.job.preflight.findings import Finding, mistake, refusal, warning
 
 
 def is_url(text: str, schemes: tuple[str, ...] = ("http", "https")) -> bool:

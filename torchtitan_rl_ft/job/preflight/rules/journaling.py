@@ -11,9 +11,7 @@ from torchtitan_rl_ft.config.derived.debug_mode import (
     template_problem,
 )
 from torchtitan_rl_ft.config.errors import near_miss
-from torchtitan_rl_ft.job.preflight.findings import (
-    Finding,
-)
+from torchtitan_rl_ft.job.preflight.findings import Finding
 from torchtitan_rl_ft.job.preflight.rules.job import CheckedJob
 
 CHECKPOINT_STATES = ("model", "optimizer", "lr_scheduler", "train_state", "rng")

@@ -19,10 +19,7 @@ from torchtitan_rl_ft.config.markers import PLUGIN
 from torchtitan_rl_ft.config.overlay import FLAT_OPTIMIZER
 from torchtitan_rl_ft.config.ranges import BELOW_ONE, NOT_NEGATIVE
 from torchtitan_rl_ft.config.sections.data import paths_of
-from torchtitan_rl_ft.job.preflight.findings import (
-    Finding,
-    refusal,
-)
+from torchtitan_rl_ft.job.preflight.findings import Finding, refusal
 from torchtitan_rl_ft.job.preflight.rules.job import CheckedJob
 
 

@@ -11,11 +11,7 @@ from torchtitan_rl_ft.config.derived.converted_model import adapter_tokenizer
 from torchtitan_rl_ft.config.derived.lora import PATH_KEY, job_lora
 from torchtitan_rl_ft.config.derived.model_folder import KEY, preview_folder, source_folder
 from torchtitan_rl_ft.config.errors import ConfigError
-from torchtitan_rl_ft.job.preflight.findings import (
-    Finding,
-    mistake,
-    refusal,
-)
+from torchtitan_rl_ft.job.preflight.findings import Finding, mistake, refusal
 from torchtitan_rl_ft.job.preflight.rules.job import CheckedJob
 from torchtitan_rl_ft.models.hf_config import ModelConfigError
 from torchtitan_rl_ft.models.peft import other_base, read_config

@@ -9,10 +9,7 @@ from torchtitan_rl_ft.config.derived.debug_mode import DebugMode, debug_mode
 from torchtitan_rl_ft.config.derived.groups import engine_groups, takes_versions
 from torchtitan_rl_ft.config.derived.sglang_arguments import SGLangArguments
 from torchtitan_rl_ft.config.origins import Source
-from torchtitan_rl_ft.job.preflight.findings import (
-    Finding,
-    mistake,
-)
+from torchtitan_rl_ft.job.preflight.findings import Finding, mistake
 from torchtitan_rl_ft.job.preflight.rules.job import CheckedJob
 
 WIDE_CLIP = 0.05

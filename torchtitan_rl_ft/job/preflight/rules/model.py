@@ -16,11 +16,7 @@ from torchtitan_rl_ft.config.derived.model_folder import (
     unused_adapter,
 )
 from torchtitan_rl_ft.config.errors import near_miss
-from torchtitan_rl_ft.job.preflight.findings import (
-    Finding,
-    mistake,
-    refusal,
-)
+from torchtitan_rl_ft.job.preflight.findings import Finding, mistake, refusal
 from torchtitan_rl_ft.job.preflight.rules.job import CheckedJob
 from torchtitan_rl_ft.models.families import read_architecture
 from torchtitan_rl_ft.models.files import (

@@ -7,9 +7,7 @@ from collections.abc import Iterator
 from torchtitan_rl_ft.config.derived.mirror import HIDDEN
 from torchtitan_rl_ft.config.derived.profile_steps import parse_steps
 from torchtitan_rl_ft.config.schema.keys import load_schema
-from torchtitan_rl_ft.job.preflight.findings import (
-    Finding,
-)
+from torchtitan_rl_ft.job.preflight.findings import Finding
 from torchtitan_rl_ft.job.preflight.rules.job import CheckedJob, is_url
 
 OTEL_MODULES = ("opentelemetry.sdk", "opentelemetry.exporter.otlp.proto.http")

@@ -6,10 +6,7 @@ from collections.abc import Iterator
 
 from torchtitan_rl_ft.config.derived import decay
 from torchtitan_rl_ft.config.errors import near_miss
-from torchtitan_rl_ft.job.preflight.findings import (
-    Finding,
-    mistake,
-)
+from torchtitan_rl_ft.job.preflight.findings import Finding, mistake
 from torchtitan_rl_ft.job.preflight.rules.job import CheckedJob
 
 _GROUPS, _FACTORY = "optimizer.param_groups", "optimizer.optimizer_factory_kwargs_by_name"

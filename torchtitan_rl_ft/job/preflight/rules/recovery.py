@@ -9,9 +9,7 @@ from torchtitan_rl_ft.base.liveness.phase_limits import parse_phase_timeouts
 from torchtitan_rl_ft.config.derived.debug_mode import DebugMode, debug_mode
 from torchtitan_rl_ft.config.derived.groups import engine_groups, policy_engines
 from torchtitan_rl_ft.config.errors import near_miss
-from torchtitan_rl_ft.job.preflight.findings import (
-    Finding,
-)
+from torchtitan_rl_ft.job.preflight.findings import Finding
 from torchtitan_rl_ft.job.preflight.rules.job import CheckedJob
 
 

@@ -13,9 +13,7 @@ from torchtitan_rl_ft.config.markers import NoEffect
 from torchtitan_rl_ft.config.ranges import BELOW_ONE, NOT_NEGATIVE, ZERO_TO_ONE
 from torchtitan_rl_ft.config.schema.keys import load_schema
 from torchtitan_rl_ft.config.sections.fault_tolerance import HEARTBEAT_INTERVAL_MS
-from torchtitan_rl_ft.job.preflight.findings import (
-    Finding,
-)
+from torchtitan_rl_ft.job.preflight.findings import Finding
 from torchtitan_rl_ft.job.preflight.rules.job import CheckedJob
 
 FT = "fault_tolerance"

@@ -9,9 +9,7 @@ from torchtitan_rl_ft.config.derived.sglang_arguments import option
 from torchtitan_rl_ft.config.planning.placement import engine_arguments
 from torchtitan_rl_ft.config.reproducible import KEY, is_reproducible
 from torchtitan_rl_ft.config.resolve import Resolved
-from torchtitan_rl_ft.job.preflight.findings import (
-    Finding,
-)
+from torchtitan_rl_ft.job.preflight.findings import Finding
 from torchtitan_rl_ft.job.preflight.rules.job import CheckedJob
 
 _Obstacle = tuple[str, str]

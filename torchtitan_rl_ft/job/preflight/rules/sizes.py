@@ -9,10 +9,7 @@ from torchtitan_rl_ft.config.derived import experts
 from torchtitan_rl_ft.config.loading.automatic import data_parallel_parts
 from torchtitan_rl_ft.config.loading.set_values import largest_limits
 from torchtitan_rl_ft.config.planning.layout.choices import is_automatic
-from torchtitan_rl_ft.job.preflight.findings import (
-    Finding,
-    refusal,
-)
+from torchtitan_rl_ft.job.preflight.findings import Finding, refusal
 from torchtitan_rl_ft.job.preflight.rules.job import CheckedJob
 
 

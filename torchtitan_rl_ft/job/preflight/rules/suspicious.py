@@ -7,10 +7,7 @@ from collections.abc import Iterator
 from torchtitan_rl_ft.config.derived.debug_mode import DebugMode, debug_mode
 from torchtitan_rl_ft.config.origins import Source
 from torchtitan_rl_ft.config.planning import concurrency
-from torchtitan_rl_ft.job.preflight.findings import (
-    Finding,
-    warning,
-)
+from torchtitan_rl_ft.job.preflight.findings import Finding, warning
 from torchtitan_rl_ft.job.preflight.rules.job import CheckedJob
 from torchtitan_rl_ft.models.hub import is_hub_name
 

@@ -7,12 +7,7 @@ from collections.abc import Iterator
 from torchtitan_rl_ft.config.markers import Needs, OnlyDefault, Refused, Tunes, Unused
 from torchtitan_rl_ft.config.registry import base_default
 from torchtitan_rl_ft.config.schema.keys import load_schema
-from torchtitan_rl_ft.job.preflight.findings import (
-    Finding,
-    mistake,
-    refusal,
-    warning,
-)
+from torchtitan_rl_ft.job.preflight.findings import Finding, mistake, refusal, warning
 from torchtitan_rl_ft.job.preflight.rules.job import CheckedJob
 
 

@@ -8,9 +8,7 @@ from collections.abc import Iterator
 
 from torchtitan_rl_ft.base.host.ports import LAST_PORT
 from torchtitan_rl_ft.config.sections.weights import WeightsSection
-from torchtitan_rl_ft.job.preflight.findings import (
-    Finding,
-)
+from torchtitan_rl_ft.job.preflight.findings import Finding
 from torchtitan_rl_ft.job.preflight.rules.job import CheckedJob
 
 NIXL_MODULES = ("nixl_cu13", "nixl_cu12")

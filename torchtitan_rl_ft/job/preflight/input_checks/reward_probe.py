@@ -17,8 +17,8 @@ from dataclasses import dataclass, replace
 from torchtitan_rl_ft.base.liveness.clock import Deadline
 from torchtitan_rl_ft.config.derived.plugin_spec import BUILT_IN_REWARDS, CODE, PluginSpec
 from torchtitan_rl_ft.config.derived.set_rewards import REWARD_KEY
-from torchtitan_rl_ft.rollout import probe_texts
-from torchtitan_rl_ft.rollout.probe_texts import altered
+from torchtitan_rl_ft.job.preflight.input_checks import probe_texts
+from torchtitan_rl_ft.job.preflight.input_checks.probe_texts import altered
 from torchtitan_rl_ft.task.chat.codec import Codec
 from torchtitan_rl_ft.task.plugins.protocols import Prompt, describe_prompt
 from torchtitan_rl_ft.task.rewards.conventions import SWIFT_OPTION, TRL, VERL

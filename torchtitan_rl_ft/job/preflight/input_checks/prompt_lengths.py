@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, NamedTuple
 import jinja2
 import xxhash
 
+import torchtitan_rl_ft
 from torchtitan_rl_ft.task.chat import run_date
 from torchtitan_rl_ft.task.chat.codec import Codec
 from torchtitan_rl_ft.task.data import cache
@@ -26,11 +27,6 @@ MEASURED_BYTES = 8 << 20
 
 TYPICAL_CHARS = 2 << 20
 """About the most text that is tokenized only to show typical lengths."""
-
-TOO_LONG_REMEDY = (
-    "raise rollout.max_prompt_tokens, or set rollout.drop_long_prompts = true to leave such "
-    "prompts out"
-)
 
 
 class Survey(NamedTuple):
@@ -103,7 +99,7 @@ def fitting_prompts(data: DatasetSource, counts: TokenCounts, limits: dict[str, 
 
 def _program_key() -> object:
     """Another version may render the same rows differently."""
-    source = sorted(Path(__file__).parents[1].rglob("*.py"))
+    source = sorted(Path(torchtitan_rl_ft.__file__).parent.rglob("*.py"))
     digest = xxhash.xxh3_128_digest(b"\0".join(path.read_bytes() for path in source))
     return digest, jinja2.__version__, sys.version
 
