@@ -7,7 +7,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 from safetensors.numpy import save_file
-from start_rules import check, said_by
+from start_rules import mistakes, said_by
 
 from torchtitan_rl_ft.config.derived.lora import job_lora, keeps_base_as_reference, trainer_lora
 from torchtitan_rl_ft.config.errors import ConfigError
@@ -61,13 +61,13 @@ def files(tmp_path, monkeypatch):
 def test_an_adapter_of_another_hub_model_is_refused(base, model, is_refused):
     write_adapter(base_model_name_or_path=base)
     new = job(FROM, f"--model.hf_assets_path={model}")
-    assert not list(lora.problems(new))
+    assert not said_by(lora.problems, new)
 
     def count(messages):
         return sum(f"trained on {base}, and the job's" in each for each in messages)
 
-    assert count(check(new).problems) == is_refused
-    resumed = check(new, continues=True)
+    assert count(mistakes(new).problems) == is_refused
+    resumed = mistakes(new, continues=True)
     assert (count(resumed.problems), count(resumed.warnings)) == (0, is_refused)
 
 

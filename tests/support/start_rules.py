@@ -31,6 +31,12 @@ def check(job, machine=None, *, starting=False, continues=False, command=Command
     return Report.of(key_rules.judged(finding, job, continues=continues) for finding in found)
 
 
+def mistakes(job, *, continues=False):
+    """The mistakes alone, also of a job that other rules refuse."""
+    found = key_rules.by_rules(CheckedJob(job, Machine()), MISTAKES)
+    return Report.of(key_rules.judged(finding, job, continues=continues) for finding in found)
+
+
 def check_inputs(job):
     return check(job, command=Command.PREVIEW)
 
