@@ -15,7 +15,6 @@ from __future__ import annotations
 from typing import Any
 
 from torchtitan_rl_ft.config.markers import Automatic, Condition, JobValues
-from torchtitan_rl_ft.config.origins import Source
 
 KEY = "debug.deterministic"
 
@@ -28,7 +27,6 @@ def is_reproducible(job: JobValues) -> bool:
 
 
 def if_reproducible(value: Any) -> Automatic:
-    """Return the marker of a key that needs `value` in a reproducible job. It replaces a file's
-    value too, so that one flag suffices with any recipe."""
-    sources = (Source.DEFAULT, Source.REGISTRY, Source.FILE)
-    return Automatic(value, Condition(KEY, KEY, is_reproducible), replaces=sources)
+    """Return the marker of a key that needs `value` in a reproducible job. It replaces only the
+    default. A rule refuses another value that the user has written, so recipes set no such key."""
+    return Automatic(value, Condition(KEY, KEY, is_reproducible))

@@ -39,7 +39,7 @@ def store(job):
         (["--fault_tolerance.enable=false", f"--{GROUPS}=1"], 1),
     ],
 )
-def test_every_group_trains_each_step_whatever_the_recipe_says(job, keys, minimum):
+def test_every_group_trains_each_step_with_a_recipe(job, keys, minimum):
     found = job(ON, *keys)
     assert (found.get(MINIMUM), found.get("rollout.pause_mode")) == (minimum, "abort")
     assert check(found).problems == []
@@ -79,6 +79,25 @@ def test_a_setting_that_rules_it_out_is_refused_by_name(tmp_path, keys):
     (problem,) = check(resolve([ON, *keys])).problems
     assert "would not be reproducible" in problem
     assert keys[0].partition("=")[0].removeprefix("--") in problem
+
+
+@pytest.mark.parametrize(
+    ("key", "value", "needed"), [(MINIMUM, 1, 2), ("rollout.pause_mode", "retract", "abort")]
+)
+def test_a_files_value_is_refused_by_name_unless_the_run_has_it(tmp_path, key, value, needed):
+    def job(value):
+        (file := tmp_path / "job.toml").write_text(
+            f"fault_tolerance.enable = true\n{GROUPS} = 2\n{key} = {value!r}\n"
+        )
+        return resolve([ON, f"--job.config_file={file}", f"--job.dump_folder={tmp_path / 'run'}"])
+
+    assert check(job(needed)).problems == []
+    assert job(value).get(key) == value
+    (problem,) = check(job(value)).problems
+    assert "would not be reproducible" in problem and f"{key} = {value!r} ({tmp_path}" in problem
+    store(job(value))
+    resumed = check(job(value))
+    assert resumed.problems == [] and problem in resumed.warnings
 
 
 def test_an_async_run_that_has_the_key_resumes_as_it_was(job):
