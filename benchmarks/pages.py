@@ -2,8 +2,9 @@
 
     python -m benchmarks.pages [--check]
 
-sections/ has the text. Each result file records the command, commit and machine that measured it,
-so the pages come out the same anywhere. --check writes nothing, and fails if a page is out of date.
+sections/ has the text. Each result file records the command, commit, version and machine that
+measured it, so the pages come out the same anywhere. --check writes nothing, and fails if a page is
+out of date.
 """
 
 from __future__ import annotations
@@ -44,9 +45,8 @@ weights, and *rollout* scores the samples and keeps them in a *journal*. Each *r
 trainers holds one copy of the model. The [glossary](docs/internals/architecture.md#glossary)
 explains the other terms.
 
-± gives a 95 % confidence interval over repeated trials (Student's t). Where the trials are the
-steps of one job, it leaves out the variation between runs. Each section ends with the command,
-commit and machine of its measurement."""
+A figure comes from one run, unless its section names several seeds, and another run can differ by a
+tenth or more. Each section ends with the command, commit, machine and version that gave it."""
 
 RUNNING = """\
 ## Running a benchmark
@@ -62,8 +62,18 @@ python -m benchmarks.pages              # regenerate this page from benchmarks/r
 
 Every benchmark takes `--quick` for a short run, and `--out` for its result file (a folder for the
 simulator). It prints more figures than this page shows, and compares them with targets that we set.
-With `--verify`, it exits with 1 if it misses one. A few benchmarks have no section here,
-because another page gives their figure."""
+With `--verify`, it exits with 1 if it misses one.
+
+These longer checks have no stored result for this version:
+
+| benchmark | checks |
+| --- | --- |
+| `soak` | random faults in every mode, pairs of features, and growth over 5,000 steps |
+| `silent_faults` | the weakest wrong or slow part that a job finds, and its false alarms |
+| `episodes` | learning to call a tool, the work that a kill repeats, and speed against TRL |
+| `real_size` | the load on the head; with `--part faults`, recovery on 32 scripted nodes |
+| `semi_sync` | DiLoCo over a slow link |
+| `sync_vs_async` | how much the tiny model learns from old samples |"""
 
 
 def page(folder: Path = RESULTS) -> str:
@@ -128,8 +138,10 @@ def _source(folder: Path, name: str) -> str:
 
 
 def _machines(folder: Path, names: Iterable[str]) -> str:
+    """Name the machines and the versions of the package that gave these results."""
     runs = [run for name in names for run in _filled(Result.provenances, folder, [name])]
-    return _distinct((run["hardware"] for run in runs), " or ")
+    hardware = _distinct((run["hardware"] for run in runs), " or ")
+    return f"{hardware}, with version {_distinct((run['version'] for run in runs), ' or ')}"
 
 
 def _distinct(words: Iterable[str], separator: str) -> str:
@@ -147,16 +159,16 @@ def _filled(text: Callable[..., T], folder: Path, names: Sequence[str]) -> T:
 
 
 def _path(folder: Path, name: str) -> Path:
-    for suffix in (".json", ".txt"):
-        if (path := folder / f"{name}{suffix}").exists():
-            return path
-    raise ValueError(f"{folder} has no result named {name}: run its benchmark with --out")
+    path = folder / f"{name}.json"
+    if not path.exists():
+        raise ValueError(f"{folder} has no result named {name}: run its benchmark with --out")
+    return path
 
 
 def _wrap(text: str, indent: str = "") -> str:
     """Fill lines. A number stays with its unit, and no line starts like a list item."""
     glued = re.sub(
-        r" (?=±)|(?<=±) | (?=\d+\.(?: |$))|(?<=\d) (?=%|s\b|ms\b|[MG]B\b|GHz)",
+        r" (?=\d+\.(?: |$))|(?<=\d) (?=%|s\b|ms\b|[MG]B\b|GHz)",
         "\0",
         " ".join(text.split()),
     )

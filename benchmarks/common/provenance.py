@@ -1,4 +1,4 @@
-"""What a result file records about the run that measured it: command, commit, date and machine."""
+"""What a result file records about its run: command, commit, version, date and machine."""
 
 from __future__ import annotations
 
@@ -13,6 +13,8 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from benchmarks import ROOT
+
+from torchtitan_rl_ft import __version__
 
 DIRTY = "-dirty"
 
@@ -33,6 +35,7 @@ def of_this_run() -> dict[str, str]:
     return {
         "command": command_of(sys.orig_argv[1:]),
         "commit": commit_of(ROOT),
+        "version": __version__,
         "date": datetime.date.today().isoformat(),
         "hardware": hardware_of(Path("/proc/cpuinfo").read_text(), len(os.sched_getaffinity(0))),
     }

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import NamedTuple
 
-from benchmarks.sections import commands, fault_table, faults, fit, gpu, learning, speed
+from benchmarks.sections import fault_table, faults, fit, gpu, learning, speed
 from benchmarks.sections.result import Result
 
 
@@ -43,9 +43,6 @@ FAULTS = Question(
         Section("Time lost to each fault", fault_table.time_lost, fault_table.RESULTS),
         Section("Throughput under repeated faults", faults.throughput, ("ettr_mixed",)),
         Section("Finding a hang", faults.hangs, ("detection",)),
-        Section("Wrong and slow parts", faults.wrong_and_slow_parts, ("silent_faults",)),
-        Section("Work that episodes repeat", faults.repeated_work, ("episodes",)),
-        Section("Faults in a job on 256 GPUs", faults.large_job, ("large_job_faults",)),
         Section("Simulated clusters", faults.simulated_clusters, ("simulator",)),
     ),
 )
@@ -55,15 +52,6 @@ SPEED = Question(
     "versus_trl",
     (
         Section("Speed against TRL", speed.versus_trl, ("versus_trl",)),
-        Section("Speed of episodes with tools", speed.episodes, ("episodes",)),
-        Section(
-            "What fault tolerance adds to a step",
-            speed.overhead,
-            ("train_throughput", "overhead", "silent_faults", "lone_group"),
-        ),
-        Section("Speed over a long run", speed.long_run, ("soak",)),
-        Section("The time of each command", commands.times, ("interfaces",)),
-        Section("Training over a slow link", speed.slow_link, ("semi_sync",)),
         Section("Patches over a slow link", speed.patches, ("anywhere",)),
         Section("A weight update of 235B parameters", speed.weight_update, ("large_job",)),
     ),
@@ -72,11 +60,7 @@ FIT = Question(
     "What fits?",
     fit.headline,
     "gpu_traces",
-    (
-        Section("GPU memory", fit.gpu_memory, ("gpu_traces",)),
-        Section("Heals and checkpoints with LoRA", fit.lora_state, ("lora",)),
-        Section("The load on the head", fit.head, ("real_size",)),
-    ),
+    (Section("GPU memory", fit.gpu_memory, ("gpu_traces",)),),
 )
 LEARNING = Question(
     "Does it learn the same?",
@@ -86,10 +70,6 @@ LEARNING = Question(
         Section(
             "With and without kills", learning.with_and_without_kills, ("accuracy_under_faults",)
         ),
-        Section("Under random faults", learning.random_faults, ("soak",)),
-        Section("Async against sync", learning.async_against_sync, ("sync_vs_async",)),
-        Section("Learning with LoRA", learning.lora, ("lora",)),
-        Section("Learning to call a tool", learning.calling_a_tool, ("episodes",)),
     ),
 )
 

@@ -9,7 +9,7 @@ from benchmarks.common.live import mixed
 from benchmarks.common.live.turns import KILLED, NO_MEMORY
 from benchmarks.fault_cost.figures import DRIFT_STEPS
 from benchmarks.sections.result import Result
-from benchmarks.sections.text import markdown_table, mean_of, span
+from benchmarks.sections.text import markdown_table, span
 
 RESULTS = "ettr_mixed", "lone_group", "host_loss"
 """The result files that the functions of this module take, in order."""
@@ -114,7 +114,7 @@ def time_lost(in_turn: Result, lone: Result, hosts: Result) -> list[str]:
     return [
         """When a part of a job fails, only that part restarts. The table shows how much longer the
         job then takes. Its rows come from three jobs, which the paragraphs below describe.""",
-        markdown_table(("fault", "time lost: median", "range", "trials", "usual step"), cells),
+        markdown_table(("fault", "time lost: median", "range", "faults", "usual step"), cells),
         """**Crashes, hangs, lack of memory and preemption** strike a sync job on SmolLM2-135M with
         two replica groups, two engines and the default time limits. A crash is a SIGKILL, and lack
         of memory is an injected `torch.OutOfMemoryError`. A process that hangs sleeps forever in
@@ -126,10 +126,12 @@ def time_lost(in_turn: Result, lone: Result, hosts: Result) -> list[str]:
         group. It restored a [memory snapshot](docs/reference/memory-snapshots.md) after
         {sum(kill["restored"] is not None for kill in kills)} of {len(kills)} kills. The time lost
         is what a kill adds to two steps, against a second job on the same samples: on average
-        {mean_of([kill["steps"] * lone_step_s for kill in kills], "z.0f")} s. If the two jobs differ
+        {fmean(kill["steps"] for kill in kills) * lone_step_s:z.0f} s. If the two jobs differ
         in speed by a tenth, that shifts by {DRIFT_STEPS * lone_step_s:.0f} s. Without snapshots, a
         job rewinds to its last checkpoint: one kill after {rewind["after"]} unsaved steps costs
-        {rewind["steps"] * lone_step_s:.0f} s.""",
+        {rewind["steps"] * lone_step_s:.0f} s. The snapshots take
+        {fmean(lone.figures["snapshot_percent"]):.0f} % of each step here, where they share the
+        engine's cores, and the first two up to {max(lone.figures["allocating_percent"]):.0f} %.""",
         f"""**A worker host** of a Ray cluster loses power while the tiny model trains. The time
         lost is the longest gap between two steps, minus a usual step. Restarting the whole job
         instead costs {span((loss["stall_s"] for loss in restart["losses"]), ".0f")} s, which

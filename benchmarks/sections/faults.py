@@ -5,21 +5,16 @@ from __future__ import annotations
 from statistics import median
 from typing import Any
 
-from benchmarks.common.learning.record import stored_runs
 from benchmarks.common.live import mixed, turns
-from benchmarks.episodes.probes import CALL_S, TURNS
-from benchmarks.episodes.tables import tables
 from benchmarks.sections.result import Result
-from benchmarks.sections.text import count, markdown_table, span, with_error
-from benchmarks.silent_faults import figures as silent
-from benchmarks.silent_faults.cases import named
+from benchmarks.sections.text import count, markdown_table, span
 
 
 def headline(r: Result) -> str:
     kept = mixed.aims(r.figures, timed=True)["throughput_kept_percent"]
-    return f"""A job on SmolLM2-135M keeps {with_error(kept.value, kept.error, ".1f")} % of its
+    return f"""A job on SmolLM2-135M keeps {kept.value:.1f} % of its
         throughput if crashes, hangs and lack of memory take turns, one every ten steps
-        ({count(len(r.figures["windows"]), "fault")})."""
+        ({count(len(r.figures["windows"]), "fault")} in one run)."""
 
 
 def throughput(r: Result) -> list[str]:
@@ -33,7 +28,7 @@ def throughput(r: Result) -> list[str]:
         {median(late_steps):.2f} times the usual step."""
     return [
         f"""{headline(r)} This is the job with two replica groups above, without its preemption. A
-        trial is a round of {len(mixed.FAULTS)} faults: a trainer and an engine each crash and hang,
+        round has {len(mixed.FAULTS)} faults: a trainer and an engine each crash and hang,
         and each group runs out of memory. The {count(len(rounds), "round")} kept
         {span(map(mixed.kept_percent, rounds), ".1f")} %. The job's checkpoints, one every ten
         minutes, count as losses too. The worst ten steps lost
@@ -66,64 +61,6 @@ def hangs(r: Result) -> list[str]:
         f"""The job also meets {count(len(harmless), "harmless delay")}, such as a pass that waits
         for a compiler, and mistakes {sum(case["retired"] > 0 for case in harmless)} of them for a
         hang.""",
-    ]
-
-
-def wrong_and_slow_parts(r: Result) -> list[str]:
-    parts = r.figures["parts"]
-    cases = silent.all_cases(parts)
-    gross = [case for case in cases if case["gross"]]
-    healthy = [part for part in parts.values() if "false_verdicts" in part]
-    exports = "**differ** from" if r.value("exports_that_differ") else "are bitwise equal to"
-    return [
-        f"""A trainer or engine can keep running but [compute wrongly or
-        slowly](docs/reference/silent-faults.md), and storage can fail. `torchtitan chaos` injects
-        {len(cases)} such faults into float32 sync jobs. Each starts at a *gross* strength, and is
-        then weakened to find the weakest that the job notices. The job finds the faulty part in
-        {sum(map(named, gross))} of {len(gross)} gross cases, and blames a healthy part in
-        {r.value("cases_blaming_a_healthy_part")} of all cases. After the gross cases, the exported
-        weights {exports} those of jobs without faults. That comparison leaves out a NaN in all
-        groups, because the job drops that batch.""",
-        silent.fault_table(parts),
-        f""""100, not 10" means that every case of strength 100 was found, and at least one of
-        strength 10 was not. Bit 0 is the lowest of a float32, and the strength of noise is its
-        standard deviation. In bfloat16, the job tolerates larger errors in log-probs. In
-        {sum(part["steps"] for part in healthy):,} steps of {count(len(healthy), "healthy job")}, it
-        raises {count(int(r.value("false_verdicts")), "false alarm")}.""",
-    ]
-
-
-def repeated_work(r: Result) -> list[str]:
-    return [
-        f"""An episode with tools can take long, so what matters is how much of it a kill repeats. A
-        step has 32 episodes of {TURNS} turns, and a tool call takes {span(CALL_S, "g")} s. One role
-        is killed when half of the calls have ended; `worker` is an environment's process. The
-        percentages (mean and range) refer to the work that all running episodes had done until
-        then. The last column is computed: the tokens and the tool time that restarting the affected
-        episodes would repeat.""",
-        tables(stored_runs(r.figures))["repeats"],
-        """A kill loses the replies that are being generated, so the share of tokens grows with
-        faster tools and earlier kills. If it affects few episodes, each of them repeats more than
-        the table shows. Prefill is not counted. The
-        [recovery](docs/reference/environments.md#faults) `"replay"`, the default for classes,
-        repeats an episode's calls by design: it saves the tokens, but no tool time.""",
-    ]
-
-
-def large_job(r: Result) -> list[str]:
-    f = r.figures
-    rows = [(fault, f"{seconds:,} s") for fault, seconds in f["back_s"].items()]
-    return [
-        f"""The recipe for Qwen3-235B runs for {f["steps"]} steps on 32 **scripted** nodes. The
-        head's roles and the weight servers are real, but no weights move: ranks and engines only
-        wait for [assumed times](benchmarks/real_size/large/rates.py). An engine starts in 600 s and
-        a trainer in 180 s, a new node comes after 120 s, and a step takes 90 s. So the benchmark
-        tests whether the job recovers with the default time limits, and its times mostly follow
-        from these assumptions.""",
-        markdown_table(("what is lost", "back at work after"), rows),
-        f"""Healthy parts that restarted: {r.value("healthy_restarts")}. Parts missing at the end:
-        {r.value("missing_at_the_end")}. Errors in the record of trained batches:
-        {r.value("ledger_problems")}.""",
     ]
 
 

@@ -10,7 +10,7 @@ from benchmarks.gpu_step.figures import LIGER, OURS, PLAIN, SIDES, Part
 from benchmarks.gpu_step.loads import LOADS, MEASURED
 from benchmarks.report import Aim
 from benchmarks.sections.result import Result
-from benchmarks.sections.text import markdown_table, mean_of, span, with_error
+from benchmarks.sections.text import markdown_table, span
 
 NOT_RUN = "not measured"
 NAMES = {OURS: "our job", PLAIN: "the plain loop", LIGER: "Liger"}
@@ -30,7 +30,7 @@ def _measured(r: Result) -> dict[str, dict[str, Part]]:
 
 
 def _figure(aim: Aim | None, form: str) -> str:
-    return with_error(aim.value, aim.error, form) if aim else NOT_RUN
+    return format(aim.value, form) if aim else NOT_RUN
 
 
 def _parts(r: Result) -> list[Part]:
@@ -86,7 +86,7 @@ def _comparison(measured: dict[str, dict[str, Part]]) -> str:
         found = figures.compare(sides)
         steps = (sides.get(side) for side in (OURS, PLAIN))
         columns.append(
-            [mean_of(figures.seconds(part), ".2f") if part else NOT_RUN for part in steps]
+            [f"{fmean(figures.seconds(part)):.2f}" if part else NOT_RUN for part in steps]
             + [_figure(found.get(name), form) for name, form in COMPARED.values()]
         )
     names = "our step, s", "plain loop's step, s", *COMPARED

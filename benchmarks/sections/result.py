@@ -3,12 +3,9 @@
 from __future__ import annotations
 
 import json
-import math
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
-
-from benchmarks.sections.text import with_error
 
 
 @dataclass(frozen=True)
@@ -19,12 +16,9 @@ class Result:
 
     @classmethod
     def read(cls, path: Path) -> Result:
-        """Read a JSON file, or the line of JSON in a text file. Raises ValueError or OSError."""
-        text = path.read_text()
-        if path.suffix == ".txt":
-            text = next((line for line in text.splitlines() if line.startswith("{")), "")
+        """Read a JSON file. Raises ValueError or OSError."""
         try:
-            found = json.loads(text)
+            found = json.loads(path.read_text())
         except ValueError as e:
             raise ValueError(f"{path} is not valid JSON: {e}") from None
         if not isinstance(found, dict):
@@ -41,13 +35,10 @@ class Result:
 
     def value(self, aim: str) -> float:
         """Return the measured value of the first aim whose name starts with `aim`."""
-        return self._aim(aim)["value"]
-
-    def estimate(self, aim: str, form: str) -> str:
-        """Format the measured value of an aim, with its 95 % interval if it has one."""
-        found = self._aim(aim)
-        low, high = found.get("interval", (-math.inf, math.inf))
-        return with_error(found["value"], (high - low) / 2, form)
+        for name, found in self.aims.items():
+            if name.startswith(aim):
+                return found["value"]
+        raise KeyError(aim)
 
     def provenances(self) -> list[dict[str, str]]:
         """Return the provenance of each run that went into the file.
@@ -56,9 +47,3 @@ class Result:
         """
         parts = self.figures.get("parts")
         return [run["provenance"] for run in (parts.values() if parts else [self.data])]
-
-    def _aim(self, start: str) -> dict[str, Any]:
-        for name, aim in self.aims.items():
-            if name.startswith(start):
-                return aim
-        raise KeyError(start)

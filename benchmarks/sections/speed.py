@@ -7,9 +7,8 @@ from statistics import fmean
 
 from benchmarks.common import step_parts
 from benchmarks.common.learning.record import Run, stored_runs
-from benchmarks.episodes.tables import tables
 from benchmarks.sections.result import Result
-from benchmarks.sections.text import count, markdown_table, mean_of, span, with_error
+from benchmarks.sections.text import count, markdown_table, span
 from benchmarks.versus_trl import figures
 
 LOADS = {"long": "on long answers", "short": "on short answers", "lora": "with LoRA"}
@@ -26,8 +25,7 @@ def _pairs(r: Result) -> dict[str, tuple[Run, Run]]:
 
 
 def _speedup(ours: Run, trl: Run) -> str:
-    ratio = figures.speedup(ours, trl)
-    return with_error(ratio.value, ratio.error, ".2f")
+    return f"{figures.speedup(ours, trl).value:.1f}"
 
 
 def headline(r: Result) -> str:
@@ -39,8 +37,9 @@ def headline(r: Result) -> str:
     trl_s = fmean(figures.start_s(trl) for _, trl in both.values())
     memory = span((ours.peak_gb / trl.peak_gb for ours, trl in both.values()), ".1f")
     return f"""Compared with TRL without vLLM, SmolLM2-135M trains {speedups} (one run
-        each). A job starts in {ours_s:.0f} s against TRL's {trl_s:.0f} s, and needs {memory} times
-        as much memory. Any lead over TRL depends on the processor."""
+        each; runs can differ by two fifths). A job starts in {ours_s:.0f} s against TRL's
+        {trl_s:.0f} s, and needs {memory} times as much memory. Any lead over TRL depends
+        on the processor."""
 
 
 def versus_trl(r: Result) -> list[str]:
@@ -52,7 +51,7 @@ def versus_trl(r: Result) -> list[str]:
             (
                 f"`{load}`: {step.samples} answers of {step.answer_tokens // step.samples} tokens",
                 _speedup(*pair),
-                *(mean_of(run.step_times(), ".1f") for run in pair),
+                *(f"{fmean(run.step_times()):.1f}" for run in pair),
                 " / ".join(f"{figures.start_s(run):.0f}" for run in pair),
                 " / ".join(f"{run.peak_gb:.1f}" for run in pair),
             )
@@ -64,10 +63,8 @@ def versus_trl(r: Result) -> list[str]:
     lengths = "Every answer of a load has the same length on both sides."
     if unequal := figures.unequal_loads(stored_runs(f)):
         lengths = f"**The two sides did unequal work in `{'`, `'.join(unequal)}`.**"
-    longer_s = [figures.start_s(ours) - figures.start_s(trl) for ours, trl in both.values()]
-    start = f"""A start lasts from the launch to the end of the first step, minus a usual step. A
-        fast or slow first step therefore shifts it. Over the loads, ours takes
-        {mean_of(longer_s, ".0f")} s longer than TRL's."""
+    start = """A start lasts from the launch to the end of the first step, minus a usual step. A
+        fast or slow first step therefore shifts it."""
     if imports_s := f.get("import_s"):
         start += f" Importing SGLang alone takes {fmean(imports_s):.0f} s."
     products = {
@@ -112,93 +109,7 @@ def _parts_of_a_step(r: Result) -> list[str]:
 
 
 def _percent(parts: step_parts.Parts, names: Collection[str]) -> str:
-    return mean_of(step_parts.total(step_parts.percents(parts), names), ".1f")
-
-
-def episodes(r: Result) -> list[str]:
-    return [
-        f"""`examples/lookup` teaches SmolLM2-135M to call a tool, and trains
-        {r.estimate("speedup", ".1f")} times as fast as in TRL {r.figures["trl"]} without vLLM. Both
-        have the same prompts, tool, reward, batch, limits, optimizer, precision and cores. Tokens,
-        calls and reward are means per episode. An episode is skipped if its advantage is 0.""",
-        tables(stored_runs(r.figures))["speed"],
-        """The task favours us: most of an episode is a prompt that all episodes share. We compute
-        it once per micro-batch, and TRL once per episode. TRL also generates a second reply in full
-        before it cuts it to the episode's limit. This ratio does not predict a GPU's either.""",
-    ]
-
-
-def overhead(torchft: Result, journal: Result, checks: Result, lone: Result) -> list[str]:
-    calls, real, tiny = torchft.figures, journal.figures["pretrained"], journal.figures
-    checked_s = [step["step"] for step in checks.figures["parts"]["smollm2"]["cost"]]
-    rows = [
-        (
-            "agreeing on a step, through torchft and the ledger",
-            mean_of(calls["large/percents"], ".1f"),
-            calls["large/plain_ms"] / 1000,
-        ),
-        (
-            "waits for the journal, and all monitoring",
-            mean_of(real["percents"], ".1f"),
-            fmean(step["step"] for step in real["steps_s"]),
-        ),
-        (
-            "checks for wrong and slow parts",
-            checks.estimate("checks_percent", ".1f"),
-            fmean(checked_s),
-        ),
-        (
-            "the memory snapshot, in a job with one replica group",
-            mean_of(lone.figures["snapshot_percent"], ".1f"),
-            lone.figures["step_s"],
-        ),
-    ]
-    return [
-        """These costs arise in every step, even without a fault. Each row comes from a different
-        job, so the rows do not add up.""",
-        markdown_table(
-            ("cost", "% of a step", "step"), [(*row[:2], f"{row[2]:.1f} s") for row in rows]
-        ),
-        f"""The step of the first row is only the tiny model's training pass and optimizer, in one
-        replica group. That cost hardly depends on the length of a step: to one of
-        {calls["small/plain_ms"]:.0f} ms, it adds {mean_of(calls["small/percents"], ".0f")} %. The
-        other rows are whole steps of SmolLM2-135M.""",
-        f"""The second row leaves out the journal's writes during generation, which no timer
-        separates from the other work of the rollout role. With all of that role's CPU time, the
-        cost is {mean_of(real["percents_with_rollout"], ".1f")} %. For many short samples of the
-        tiny model, the two figures are {mean_of(tiny["percents"], ".1f")} and
-        {mean_of(tiny["percents_with_rollout"], ".1f")} %. The engines do not wait for a snapshot,
-        but here they share its cores. A job's first two snapshots allocate the memory, and take up
-        to {max(lone.figures["allocating_percent"]):.0f} % of a step.""",
-    ]
-
-
-def long_run(r: Result) -> list[str]:
-    early, late = r.figures["parts"]["growth"]["marks"]
-    disk_mb = sum(late["disk_mb"].values()) - sum(early["disk_mb"].values())
-    return [
-        f"""At step {late["step"]:,} of a job without faults, a step takes
-        {r.estimate("step time ratio", ".2f")} times as long as at step {early["step"]:,}. A role's
-        memory changes by at most {100 * (r.value("largest memory ratio") - 1):+.0f} %, and the
-        job's files by {disk_mb:+.0f} MB. Each of the two measurements covers only 100 steps, so a
-        change in the machine's speed would also appear as a slowdown."""
-    ]
-
-
-def slow_link(r: Result) -> list[str]:
-    f = r.figures
-    slow = f["arms"]["DiLoCo, slow link"]
-    return [
-        f"""{f["model"]} trains [semi-synchronously](docs/reference/semi_sync.md) on two hosts, with
-        {f["bits"]}-bit DiLoCo and {f["inner_steps"]} inner steps. Each exchange moves
-        {slow["link_bytes"] / 1e6:,.0f} MB in both directions together. On a link of
-        {f["mbit_per_s"]} Mbit/s, the job has {r.estimate("kept", ".2f")} times its throughput on an
-        unlimited link ({count(len(slow["windows"]), "exchange")} at each speed). That figure
-        includes the noise of generation and training, so it can exceed 1. If those are counted as
-        equally long at both speeds, it is {r.estimate("kept_at_equal_compute", ".2f")}.""",
-        """The hosts are namespaces of one machine, and the link adds no latency. A slow processor
-        hides much of the exchange: faster devices need a faster link, or more inner steps.""",
-    ]
+    return f"{fmean(step_parts.total(step_parts.percents(parts), names)):.0f}"
 
 
 def weight_update(r: Result) -> list[str]:
@@ -207,7 +118,7 @@ def weight_update(r: Result) -> list[str]:
     return [
         f"""In `qwen3_235b_a22b_math.toml`, 64 ranks on 8 nodes publish 470 GB to four engines on 16
         other nodes. One update takes about {r.value("update_s"):.0f} s, of which only
-        {r.estimate("control_s", ".1f")} s are **measured**: the CPU time in which the real trainer,
+        {r.value("control_s"):.1f} s are **measured**: the CPU time in which the real trainer,
         serving role and weight servers arrange the transfers. The rest is **calculated**, and no
         weights move. A node with engines needs {r.value("calculated_shared_memory_gb"):.0f} GB of
         shared memory.""",
@@ -228,8 +139,8 @@ def patches(r: Result) -> list[str]:
     rows = [
         (
             kind,
-            mean_of([nbytes / 1e6 for nbytes in updates[kind]["bytes"]], ".1f"),
-            mean_of(updates[kind]["seconds"], ".1f"),
+            f"{fmean(updates[kind]['bytes']) / 1e6:.1f}",
+            f"{fmean(updates[kind]['seconds']):.1f}",
         )
         for kind in ("whole", "patched")
     ]

@@ -2,12 +2,8 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterable, Sequence
-from statistics import fmean
 from typing import Any
-
-from benchmarks.report import margin
 
 ROUNDING = 1e-9
 """Smaller magnitudes are shown as 0."""
@@ -17,15 +13,6 @@ def number(value: float) -> str:
     if float(value).is_integer() or abs(value) < ROUNDING:
         return f"{round(value)}"
     return f"{value:.4g}"
-
-
-def with_error(value: float, error: float, form: str) -> str:
-    return format(value, form) + (f" ± {error:{form}}" if math.isfinite(error) else "")
-
-
-def mean_of(trials: Sequence[float], form: str) -> str:
-    """With its 95 % interval."""
-    return with_error(fmean(trials), margin(trials), form)
 
 
 def markdown_table(head: Sequence[str], rows: Sequence[Sequence[Any]]) -> str:

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from statistics import fmean
 
 from benchmarks.common.learning.record import Run
-from benchmarks.sections.text import markdown_table, mean_of
+from benchmarks.sections.text import markdown_table
 from benchmarks.versus_trl import figures
 from benchmarks.versus_trl.figures import LEARNING, OURS, SIDES, SPEEDUPS, STOCK, TRL
 
@@ -16,7 +17,7 @@ def speed_table(runs: Mapping[str, Run]) -> str:
     head = ("load", "trainer", "samples/s", "step, s", "prompt tokens", "answer tokens")
     rows = [
         (
-            *(load, NAMES[side], f"{t.samples_per_s:.2f}", mean_of(run.step_times(), ".1f")),
+            *(load, NAMES[side], f"{t.samples_per_s:.2f}", f"{fmean(run.step_times()):.1f}"),
             *(f"{t.prompt_tokens:.0f}", f"{t.answer_tokens:.0f}", f"{100 * t.skipped_share:.0f} %"),
             *(f"{figures.start_s(run):.0f}", f"{run.peak_gb:.1f}"),
         )

@@ -15,11 +15,13 @@ from benchmarks.common.catalog import summaries
 from benchmarks.common.live import mixed
 from benchmarks.report import Aim, finish, transport_of
 from benchmarks.sections.text import markdown_table
+from torchtitan_rl_ft import __version__
 from torchtitan_rl_ft.base.events.log import Event, Kind
 
 ELSEWHERE = {
     "command": "python -m benchmarks.ettr_live --only mixed --rounds 1",
     "commit": "abc1234",
+    "version": "9.1.0",
     "date": "2030-01-02",
     "hardware": "8 Other cores",
 }
@@ -72,18 +74,21 @@ def test_a_result_is_credited_to_the_run_that_measured_it(results, monkeypatch):
     others = [line for line in pages.page().splitlines() if "results/host_loss.json" in line]
     rerun_mixed(results, monkeypatch)
     page = pages.page(results)
-    assert f"`{ELSEWHERE['command']}`, commit abc1234 (2030-01-02), 8 Other cores," in page
+    credit = "commit abc1234 (2030-01-02), 8 Other cores, with version 9.1.0,"
+    assert f"`{ELSEWHERE['command']}`, {credit}" in page
     assert others and all(line in page for line in others)
-    assert "or 8 Other cores" in words(pages.readme(results))
+    assert re.search(
+        r"or 8 Other cores, with version [^|]* or 9\.1\.0", words(pages.readme(results))
+    )
 
 
 def test_each_part_of_a_result_keeps_its_own_provenance(results):
-    stored = json.loads((results / "lora.json").read_text())
-    earlier = stored["figures"]["parts"]["float32"]["provenance"]["commit"]
-    stored["figures"]["parts"]["state"]["provenance"] = ELSEWHERE
-    (results / "lora.json").write_text(json.dumps(stored))
-    line = next(x for x in pages.page(results).splitlines() if "results/lora.json" in x)
-    assert all(word in line for word in (earlier, "abc1234", "8 Other cores"))
+    parts = {"a": {"provenance": ELSEWHERE}, "b": {"provenance": ELSEWHERE | {"commit": "def5678"}}}
+    stored = json.loads((results / "gpu_step.json").read_text())
+    stored["figures"]["parts"] = parts
+    (results / "gpu_step.json").write_text(json.dumps(stored))
+    line = next(x for x in pages.page(results).splitlines() if "results/gpu_step.json" in x)
+    assert "commit abc1234, def5678 (2030-01-02), 8 Other cores" in line
 
 
 def test_a_result_with_problems_is_marked(results, monkeypatch):
@@ -105,6 +110,7 @@ def test_a_benchmark_records_its_own_run(tmp_path):
     assert stored["provenance"] == json.loads(printed)["provenance"]
     assert stored["provenance"]["command"] == "python probe.py --quick"
     assert stored["provenance"]["commit"] == provenance.commit_of(ROOT)
+    assert stored["provenance"]["version"] == __version__
 
 
 @pytest.mark.parametrize(

@@ -176,5 +176,5 @@ def test_the_file_shows_a_leak_and_an_incomplete_soak(tmp_path):
 
 
 def test_results_of_another_benchmark_are_refused():
-    with pytest.raises(ValueError, match=r"overhead\.json holds no soak results"):
-        load(pages.RESULTS / "overhead.json")
+    with pytest.raises(ValueError, match=r"detection\.json holds no soak results"):
+        load(pages.RESULTS / "detection.json")

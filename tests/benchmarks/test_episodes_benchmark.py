@@ -1,6 +1,5 @@
 """The benchmark of episodes, without its jobs."""
 
-import msgspec
 import pytest
 
 from benchmarks import report
@@ -9,8 +8,6 @@ from benchmarks.common.learning.record import Kill, Loss, Repeat, Run, Step
 from benchmarks.episodes import figures, lookup_runs, repeats
 from benchmarks.episodes.tables import tables
 from benchmarks.episodes.work import Work
-from benchmarks.sections import speed
-from benchmarks.sections.result import Result
 from benchmarks.versus_trl.trl_side import Setup
 from torchtitan_rl_ft.rollout.serving_client import sample_seed
 
@@ -84,9 +81,7 @@ def test_the_verdict_follows_the_interval_of_the_kills(capsys, percents, verdict
 def test_a_trainer_whose_episodes_call_no_tool_is_a_miss():
     runs = {"speed/ours": stepped(90, 100, 110), "speed/trl": stepped(40, 60, 100, calls=0)}
     assert missed(runs) == {"calls_per_episode": 0}
-    found = {"trl": "1.20.0", "runs": msgspec.to_builtins(runs)}
-    result = Result({"figures": found, "aims": report.aims_json(figures.aims(runs))})
-    assert "trains 3.0 ± 12.7 times as fast" in " ".join(speed.episodes(result)[0].split())
+    assert figures.aims(runs)["speedup"].value == pytest.approx(3, abs=0.05)
 
 
 def test_the_worst_seed_decides_and_every_seed_is_shown():

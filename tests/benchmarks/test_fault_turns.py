@@ -63,7 +63,7 @@ def test_neither_unequal_faults_nor_a_drift_in_speed_widen_the_interval():
 def test_the_page_shows_the_throughput_and_the_worst_fault():
     text = " ".join(faults.throughput(Result(figures([45] + [10] * 9, [11.5] * 10))))
     text = " ".join(text.split())
-    assert "keeps 80.5 ±" in text and "74.1 to 87.0 %" in text and "lost 35 s" in text
+    assert "keeps 80.5 %" in text and "74.1 to 87.0 %" in text and "lost 35 s" in text
 
 
 def test_each_row_of_the_table_has_the_cost_of_its_own_fault():

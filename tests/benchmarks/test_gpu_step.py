@@ -24,6 +24,7 @@ STEP = [
     (9.5, "publish", None, "rollout"),  # the ledger may hear of it while the engine loads
 ]
 ORIGIN = {"command": "python -m benchmarks.gpu_step", "commit": "abc1234", "date": "2030-01-02"}
+ORIGIN |= {"version": "9.1.0"}
 
 
 def event(mono_s, kind, phase=None, name="serving", cause=None, **data):
@@ -106,8 +107,8 @@ def test_the_page_says_what_did_not_run(tmp_path):
     failed = PARTS["1.7B/plain"] | {"problems": ["exit code 1"]}
     ours = part(generate=1, passes=1, update=1, up=1) | {"keys": ["compile.enable=false"]}
     page = page_of(PARTS | {"0.6B/ours": ours, "0.6B/plain": failed}, tmp_path)
-    assert "a sync step is 1.50 ± 0.00 times as fast for Qwen3-1.7B" in page and "one Card" in page
-    assert "| speed: ours / plain loop | not measured | 1.50 ± 0.00 |" in page
+    assert "a sync step is 1.50 times as fast for Qwen3-1.7B" in page and "one Card" in page
+    assert "| speed: ours / plain loop | not measured | 1.50 |" in page
     assert "| forward and backward | 1.00 | 4.00 |" in page and "| wake | 1.00 |" in page
     assert "**Not run on a GPU:** `0.6B` (Liger), `4B-lora` and `smollm2`." in page
     assert "our job also had `compile.enable=false`. In `0.6B`, the plain loop failed." in page

@@ -81,8 +81,8 @@ def test_the_accuracy_section_and_plot_follow_from_the_file(tmp_path):
     found = {"arguments": ["--training.steps", "3"], "prompts": 100}
     result = stored(tmp_path, found, runs, comparison.aims(runs))
     text = words(learning.headline(result), *learning.with_and_without_kills(result))
-    assert "changes 5 of SmolLM2-135M's 96 samples" in text and "from 9 % to 90 to 91 %" in text
-    assert "differ by up to 2.5e-01 of the update" in text
+    assert "changed 5 of SmolLM2-135M's 96 samples" in text and "from 9 % to 90 to 91 %" in text
+    assert "differed by up to 2.5e-01 of the update" in text
     assert "| 1 | 7 | 5 of 48 | 0.25 | 0 | 99 % | 91 % |" in text
 
     plot.save(stored_runs(result.figures), tmp_path / "plot.png")
@@ -99,8 +99,8 @@ def test_start_time_and_stock_kernels_are_reported(tmp_path):
     found = {"trl": "1.20.0", "trl_ranks": 2, "target": 0.6, "overrides": []}
     result = stored(tmp_path, found, runs, figures.aims(runs, 0.6))
     text = words(speed.headline(result), *speed.versus_trl(result))
-    assert "starts in 60 s" in text and "ours takes 0 s longer than TRL" in text
-    assert "| `long`: 16 answers of 64 tokens | 2.00 ± 0.00 | 4.0 ± 0.0 | 8.0 ± 0.0 |" in text
+    assert "starts in 60 s against TRL's 60 s" in text
+    assert "| `long`: 16 answers of 64 tokens | 2.0 | 4.0 | 8.0 |" in text
     assert figures.stock_speedup(runs).value == pytest.approx(1.6)
     assert "| long_stock | this project | 3.20 |" in tables.speed_table(runs)
 

@@ -6,9 +6,6 @@ import asyncio
 import pytest
 
 from benchmarks import ROOT
-from benchmarks.report import finish
-from benchmarks.sections import faults
-from benchmarks.sections.result import Result
 from benchmarks.silent_faults import cases, figures, timing
 from torchtitan_rl_ft.base.events import types as ev
 from torchtitan_rl_ft.job.chaos.plan import parse_action
@@ -39,7 +36,7 @@ def test_only_a_verdict_on_the_struck_part_alone_names_it():
     assert outcome(*(ev.Commit(step=step) for step in (5, 4, 5, 6)), right)["steps"] == 2
 
 
-def test_the_page_shows_the_smallest_strength_that_was_always_found_and_each_miss(tmp_path):
+def test_the_table_shows_the_smallest_strength_that_was_always_found_and_each_miss():
     rows = [outcome(verdict("trainer-1"), strength=x) for x in (1e4, 100, 30)]
     job = {"description": "d", "steps": 9, "false_verdicts": ["x"], "suspicions": 0}
     parts = {
@@ -50,10 +47,7 @@ def test_the_page_shows_the_smallest_strength_that_was_always_found_and_each_mis
     aims = figures.aims(parts, complete=True)
     missed = [name for name, aim in aims.items() if not aim.met]
     assert missed == ["exports_that_differ", "false_verdicts", "healthy_steps", "checks_percent"]
-    finish("silent_faults", {"parts": parts}, aims, out=tmp_path / "silent_faults.json")
-    text = " ".join(faults.wrong_and_slow_parts(Result.read(tmp_path / "silent_faults.json")))
-    assert "| gradient times | 1 of 1 | 10000 | 100, not 30 |  | 0 |" in text
-    assert "**differ** from" in text and "1 false alarm." in text
+    assert "| gradient times | 1 of 1 | 10000 | 100, not 30 |  | 0 |" in figures.fault_table(parts)
     assert aims["checks_percent"].value == pytest.approx(2)
 
 

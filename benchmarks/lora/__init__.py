@@ -1,1 +1,0 @@
-"""What LoRA saves in heals and checkpoints, and whether it learns under kills."""
