@@ -27,7 +27,7 @@ FEW_CALLS = 8
 """A call that has failed among many others is repeated in a worker with this many at most."""
 
 HARMLESS_STALL = 0.1
-"""The share of its time limit for which others may block a call without excusing its failure."""
+"""Retry a failed call if others blocked it for this fraction of its timeout."""
 
 
 @dataclass(frozen=True)
