@@ -192,6 +192,7 @@ class Host:
         exports=None,
         limit_is_set: bool = True,
         stage: Stage = FIRST_STAGE,
+        record_kinds=(),
     ) -> None:
         """A whole `config` replaces the single settings."""
         self.serving = serving
@@ -232,7 +233,15 @@ class Host:
             observability=ObservabilitySection(trace_samples=trace),
         )
         self.context = shared = RolloutContext(
-            config, self.ledger, serving, codec, self.events, RunFolder(folder), limit_is_set, stage
+            config,
+            self.ledger,
+            serving,
+            codec,
+            self.events,
+            RunFolder(folder),
+            limit_is_set,
+            stage,
+            record_kinds=record_kinds,
         )
         source = source or SortDigits(context())
         rollout = GroupRollout(shared, judge or judge_of(reward, group_filter, timeout_s=10.0))

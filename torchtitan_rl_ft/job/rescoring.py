@@ -192,7 +192,7 @@ def _stored_groups(job: Resolved, step: int, codec: Codec) -> Iterator[_Group]:
     """A function that has left a response unscored may have seen only a part of the group."""
     with read_journal(job.run_folder.journal, thorough=False, stopped=not is_supervised()) as rows:
         reach = Reach(rows)
-        if not (paths := reach.batch_files(step, step)) or reach.batch_damage(step):
+        if not (paths := reach.batch_files(step, step)) or reach.batch_damage(step, records=False):
             return
         groups = reach.groups(step)
     with open(paths[0], "rb") as file:

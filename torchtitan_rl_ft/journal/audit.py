@@ -23,6 +23,7 @@ from torchtitan_rl_ft.journal.by_step import RECENT_STEPS
 from torchtitan_rl_ft.journal.errors import JournalCorrupt
 from torchtitan_rl_ft.journal.protocol import BatchRef
 from torchtitan_rl_ft.journal.read_only import Rows, read_journal
+from torchtitan_rl_ft.journal.record_files import RecordFiles
 from torchtitan_rl_ft.journal.records import GENESIS, BatchCorrupt, SealedBatch, Share
 
 _VALID_GROUPS = {  # (state, has samples, state of its batch, has a drop reason)
@@ -211,6 +212,7 @@ def _batches(rows: Rows, found: Audit) -> None:
             else:
                 file = files.verified(BatchRef(batch_id, digest))
                 batch = SealedBatch.from_bytes(np.memmap(file, mode="r").data)
+                RecordFiles(rows.batch_folder).verify(batch.record_places())
         except JournalCorrupt as e:
             found.problems.append(str(e))
             continue

@@ -34,7 +34,7 @@ class BatchFiles:
 
     def __init__(self, folder: Path, durable: bool = True) -> None:
         self.folder = folder
-        self._durable = durable
+        self.durable = durable
         # The files that were written or verified last are listed with their size and modification
         # time, so that `verified` need not hash them again.
         self._intact: deque[tuple[Path, int, int]] = deque(maxlen=16)
@@ -60,16 +60,16 @@ class BatchFiles:
                 for chunk in chunks:
                     sha256.update(chunk)
                     file.write(chunk)
-                    if self._durable and file.tell() - synced >= SYNC_BYTES:
+                    if self.durable and file.tell() - synced >= SYNC_BYTES:
                         os.fsync(file)
                         synced = file.tell()
-                if self._durable:
+                if self.durable:
                     file.flush()
                     os.fsync(file)
             ref = BatchRef(batch_id, sha256.hexdigest())
             path = temp.replace(self.path(ref))
             self._intact.append(_identity(path))
-            if self._durable:
+            if self.durable:
                 fsync_dir(self.folder)
         except OSError as e:
             # If the cleanup fails too, the error of the write is still the one to report.

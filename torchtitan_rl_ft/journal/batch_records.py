@@ -7,8 +7,9 @@ The batch has a checksum for each sample's records, so its digest covers them to
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import NamedTuple
+from typing import Annotated, NamedTuple
 
+import msgspec
 import numpy as np
 import xxhash
 
@@ -35,13 +36,13 @@ class Place(NamedTuple):
 
     group_id: int
     file: int
-    start: int
-    size: int
+    start: Annotated[int, msgspec.Meta(ge=0)]
+    size: Annotated[int, msgspec.Meta(ge=0)]
     checksum: int
 
     def decode(self, data: bytes | memoryview) -> SampleRecords:
         """Raises RecordsCorrupt."""
-        if checksum([data]) != self.checksum:
+        if checksum(data) != self.checksum:
             raise RecordsCorrupt(f"the records of group {self.group_id} are damaged")
         return SampleRecords.frombytes(data)
 
@@ -50,12 +51,9 @@ Read = Callable[[Sequence[Place]], bytes | memoryview]
 """Returns the bytes at these places, one after the other."""
 
 
-def checksum(buffers: Iterable[bytes | memoryview]) -> int:
+def checksum(data: bytes | memoryview) -> int:
     """It has 63 bits, to fit into an int64."""
-    state = xxhash.xxh3_64()
-    for buffer in buffers:
-        state.update(buffer)
-    return state.intdigest() >> 1
+    return xxhash.xxh3_64_intdigest(data) >> 1
 
 
 def in_reads(places: Iterable[Place]) -> Iterator[list[Place]]:
@@ -98,7 +96,7 @@ def in_memory(
     """Return the PLACE_ARRAYS and the records for a batch that no journal has stored."""
     blobs = [SampleRecords({k: Track.of(r) for k, r in own.items()}).tobytes() for own in samples]
     places = [
-        Place(int(group_id), file, 0, len(blob), checksum([blob]))
+        Place(int(group_id), file, 0, len(blob), checksum(blob))
         for file, (group_id, blob) in enumerate(zip(group_ids, blobs, strict=True))
     ]
     return place_arrays(places), BatchRecords(lambda some: b"".join(blobs[p.file] for p in some))

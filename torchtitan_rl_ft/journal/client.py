@@ -10,7 +10,7 @@ import logging
 import math
 import secrets
 import threading
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal, TypeVar
 
@@ -21,6 +21,7 @@ from torchtitan_rl_ft.base.liveness import clock, pulse
 from torchtitan_rl_ft.base.rpc.client import RoleClient, RoleRefused, RoleUnreachable
 from torchtitan_rl_ft.base.version import Version
 from torchtitan_rl_ft.journal import messages as m
+from torchtitan_rl_ft.journal.batch_records import Place
 from torchtitan_rl_ft.journal.messages import CommitAnswer, Offer, Stop
 from torchtitan_rl_ft.journal.protocol import AttachAnswer, BatchRef, BeginAnswer, RefusedAction
 from torchtitan_rl_ft.journal.records import CommitRecord, Member, SealedBatch
@@ -108,6 +109,11 @@ class LedgerClient:
         match it."""
         data = self._rpc.download(f"/v1/batches/{ref.batch_id}", deadline_s=self._deadline_s)
         return SealedBatch.from_bytes(data, ref.digest)
+
+    def records(self, batch_id: int, places: Sequence[Place]) -> memoryview:
+        """Download some of a sealed batch's records. Any rank may call this."""
+        path, body = f"/v1/batches/{batch_id}/records", m.RecordsRequest(list(places))
+        return self._rpc.download(path, deadline_s=self._deadline_s, body=msgspec.to_builtins(body))
 
     def quorum_formed(self, key: str, replica_ids: list[int], deadline_s: float) -> bool:
         """Ask whether a new quorum includes every group that the ledger expects to join it.

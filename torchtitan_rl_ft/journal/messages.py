@@ -11,6 +11,7 @@ import msgspec
 from msgspec import Struct
 
 from torchtitan_rl_ft.base.version import Version
+from torchtitan_rl_ft.journal.batch_records import Place
 from torchtitan_rl_ft.journal.protocol import (
     CheckpointRef,
     CommitStatus,
@@ -289,6 +290,10 @@ class ExportResult(Struct, frozen=True):
 class ExportedRequest(MemberRequest):
     order: ExportOrder
     result: ExportResult
+
+
+class RecordsRequest(Struct):
+    places: list[Place]
 
 
 class ExitRequest(Struct):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import sqlite3
 from collections.abc import Mapping, Sequence
 
+import msgspec
 import numpy as np
 
 from torchtitan_rl_ft.journal.samples import SampleChunk
@@ -21,7 +22,7 @@ class Partials(Tables):
 
     def keep_partials(self, chunks: Mapping[int, Sequence[SampleChunk]]) -> None:
         """Append chunks, by group id, in one transaction. Skips groups that are not pending."""
-        rows = [
+        rows: list[tuple[object, ...]] = [
             (
                 group_id,
                 p.sample,
@@ -34,16 +35,26 @@ class Partials(Tables):
             for group_id, of_group in chunks.items()
             for p in of_group
         ]
+        columns = "group_id, sample, start, output_ids, logprobs, versions, finish_reason"
+        if any(p.records for of_group in chunks.values() for p in of_group):
+            columns += f", {self._places_column('partials', add=True)}"
+            places = (place for g, own in chunks.items() for place in self._keep_records(g, own))
+            rows = [(*row, place) for row, place in zip(rows, places, strict=True)]
         with self._db.write() as db:
             for start in range(0, len(rows), ROWS_PER_STATEMENT):
                 some = rows[start : start + ROWS_PER_STATEMENT]
-                marks = ",".join(["(?,?,?,?,?,?,?)"] * len(some))
+                marks = ",".join([f"({','.join('?' * len(some[0]))})"] * len(some))
                 db.execute(
-                    "INSERT INTO partials (group_id, sample, start, output_ids, logprobs, versions,"
-                    f" finish_reason) SELECT * FROM (VALUES {marks})"
+                    f"INSERT INTO partials ({columns}) SELECT * FROM (VALUES {marks})"
                     " WHERE (SELECT state FROM groups WHERE id = column1) = 'pending'",
                     [value for row in some for value in row],
                 )
+
+    def _keep_records(self, group_id: int, chunks: Sequence[SampleChunk]) -> list[str | None]:
+        """Write the chunks' records, and return each chunk's place."""
+        pieces = [chunk.records for chunk in chunks if chunk.records]
+        places = iter(self.record_files.append(group_id, pieces, sync=False))
+        return [next(places) if chunk.records else None for chunk in chunks]
 
     def partial_count(self, group_id: int) -> int:
         """The number of a group's chunks."""
@@ -68,17 +79,24 @@ class Partials(Tables):
         return None if row is None else int(np.frombuffer(row[0], _TOKENS, 1)[0])
 
     def partial(self, group_id: int) -> list[SampleChunk]:
-        """The chunks of a group in order, up to the first damaged one."""
+        """The chunks of a group in order, up to the first damaged one. A chunk whose records are
+        lost comes without them."""
         found = []
-        for sample, start, *blobs, finish_reason in self._db.all(
-            "SELECT sample, start, output_ids, logprobs, versions, finish_reason FROM partials"
-            " WHERE group_id = ? ORDER BY id",
+        rows = self._db.all(
+            "SELECT sample, start, output_ids, logprobs, versions, finish_reason,"
+            f" {self._places_column('partials')} FROM partials WHERE group_id = ? ORDER BY id",
             group_id,
-        ):
+        )
+        restored = self.record_files.restore([row[-1] for row in rows])
+        for (sample, start, *blobs, reason, _), records in zip(rows, restored, strict=True):
             ids, logprobs, versions = blobs
             if len(ids) % 4 or not len(ids) == len(logprobs) == len(versions):
                 break
-            found.append(SampleChunk(sample, start, ids, logprobs, versions, finish_reason))
+            found.append(
+                SampleChunk(
+                    sample, start, ids, logprobs, versions, reason, records or msgspec.UNSET
+                )
+            )
         return found
 
 

@@ -7,12 +7,15 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+import numpy as np
+
 from torchtitan_rl_ft.base import stored_run
 from torchtitan_rl_ft.base.stored_run import POSITION
 from torchtitan_rl_ft.journal.batch_files import BatchFiles
 from torchtitan_rl_ft.journal.errors import JournalCorrupt
 from torchtitan_rl_ft.journal.protocol import BatchRef, CheckpointRef
 from torchtitan_rl_ft.journal.read_only import Rows
+from torchtitan_rl_ft.journal.record_files import ACCEPTED, PARTIALS, RecordFiles
 from torchtitan_rl_ft.journal.records import GENESIS, BatchCorrupt, SealedBatch
 
 
@@ -67,17 +70,37 @@ class Reach:
         paths = (files.path(BatchRef(*row)) for row in self.rows(query, first, last))
         return [path for path in paths if path.exists()]
 
+    def record_files(self, first: int, last: int) -> list[Path]:
+        """The records of the batches of the steps from `first` to `last`."""
+        query = "SELECT id FROM plan JOIN groups USING (batch_id) WHERE step BETWEEN ? AND ?"
+        ids = {group_id for (group_id,) in self.rows(query, first, last)}
+        return RecordFiles(self.rows.batch_folder).of_groups(ACCEPTED, ids)
+
+    def unsealed_record_files(self) -> list[Path]:
+        """The records of the groups that are in no batch yet. Without its file, such a group is
+        generated again."""
+        files, paths = RecordFiles(self.rows.batch_folder), []
+        for kind, state in ((ACCEPTED, "accepted"), (PARTIALS, "pending")):
+            rows = self.rows("SELECT id FROM groups WHERE state = ?", state)
+            paths += files.of_groups(kind, {group_id for (group_id,) in rows})
+        return paths
+
     def groups(self, step: int) -> list[tuple[int, dict[str, Any], dict[str, Any]]]:
         """The id, prompt and metadata of each group in a batch that still has its file."""
         query = "SELECT id, prompt, meta FROM plan JOIN groups USING (batch_id) WHERE step = ?"
         rows = self.rows(f"{query} ORDER BY id", step)
         return [(n, json.loads(prompt), json.loads(meta or "{}")) for n, prompt, meta in rows]
 
-    def batch_damage(self, step: int) -> str | None:
+    def batch_damage(self, step: int, *, records: bool = True) -> str | None:
+        """Why the batch of `step` is unusable, or None. Reads it, and its `records`."""
         ((batch_id, digest, inline),) = self.rows(stored_run.BATCH_OF_STEP, step)
         try:
             if inline is None:
-                BatchFiles(self.rows.batch_folder).verified(BatchRef(batch_id, digest))
+                file = BatchFiles(self.rows.batch_folder).verified(BatchRef(batch_id, digest))
+                if records:
+                    batch = SealedBatch.from_bytes(np.memmap(file, mode="r").data)
+                    places = batch.record_places()
+                    RecordFiles(self.rows.batch_folder).verify(places)
             else:
                 SealedBatch.from_bytes(memoryview(inline), digest)
         except (JournalCorrupt, BatchCorrupt) as e:

@@ -18,6 +18,7 @@ from torchtitan_rl_ft.journal.batch_records import (
     RECORD_KEYS,
     BatchRecords,
     Place,
+    Read,
     in_memory,
 )
 from torchtitan_rl_ft.models.token_records.kind import name_of
@@ -75,7 +76,7 @@ class SealedBatch:
     batch_id: int
     arrays: dict[str, np.ndarray]
     meta: dict[str, Any]  # JSON: reward/mean, reward/std, policy_age/mean, dropped_groups, ...
-    stored_records: BatchRecords | None = None  # set by whoever has fetched the batch
+    stored_records: BatchRecords | None = None  # see `reading_records`
 
     @property
     def n_samples(self) -> int:
@@ -110,9 +111,17 @@ class SealedBatch:
         sealed it did not need that."""
         return name in map(name_of, self.meta.get(RECORD_KEYS, ()))
 
-    def record_places(self, samples: Iterable[int]) -> list[Place]:
+    def reading_records(self, read: Read) -> SealedBatch:
+        """This batch, with `read` as the source of its records."""
+        has_any = RECORD_KEYS in self.meta
+        return replace(self, stored_records=BatchRecords(read)) if has_any else self
+
+    def record_places(self, samples: Iterable[int] | None = None) -> list[Place]:
+        """Where the records of these samples are, by default of all. Empty if it has none."""
         if RECORD_KEYS not in self.meta:
             return []
+        if samples is None:
+            samples = range(self.n_samples)
         columns = [self.arrays[name] for name in ("group_ids", *PLACE_ARRAYS)]
         return [Place(*(int(column[i]) for column in columns)) for i in samples]
 

@@ -10,6 +10,7 @@ msgspec checks the types and bounds of fields only when it decodes a message. Th
 
 from __future__ import annotations
 
+import functools
 from array import array
 from collections.abc import Sequence
 from operator import methodcaller
@@ -21,6 +22,9 @@ from msgspec import Meta, Struct
 
 from torchtitan_rl_ft.base.limits import TOO_DEEP, is_too_deep
 from torchtitan_rl_ft.config.derived.groups import POLICY
+from torchtitan_rl_ft.journal.token_records import SampleRecords
+from torchtitan_rl_ft.models.token_records import kinds
+from torchtitan_rl_ft.models.token_records.kind import RecordKind
 
 MAX_SAMPLES = 4096
 
@@ -42,6 +46,8 @@ versions count from 1."""
 NOT_SAMPLED = -1
 """The placeholder version number of tokens that the model did not sample: those of prompts and of
 an environment's observations."""
+
+RECORD_BYTES_LIKE_A_TOKEN = 64
 
 Count = Annotated[int, Meta(ge=0)]
 
@@ -102,11 +108,12 @@ class Column(array):
 # A field with one of these types holds a Column at run time: `__post_init__` copies the given
 # values into one. In JSON the field is a list, or the little-endian bytes of the values in base64.
 if TYPE_CHECKING:
-    Ids = Logprobs = Versions = Any
+    Ids = Logprobs = Versions = ChunkRecords = Any
 else:
     Ids = list[int] | bytes
     Logprobs = list[float] | bytes
     Versions = list[Annotated[int, Meta(ge=1)]] | bytes
+    ChunkRecords = bytes | msgspec.UnsetType
 
 
 def encode(message: object, *, packed: bool = False) -> bytes:
@@ -130,12 +137,16 @@ class SampleChunk(Struct):
     logprobs: Logprobs
     versions: Ids
     finish_reason: str | None = None
+    records: ChunkRecords = msgspec.UNSET
+    """The `SampleRecords` of these tokens, if they have any. In JSON, their bytes in base64."""
 
     def __post_init__(self) -> None:
         _make_columns(self)
+        if isinstance(self.records, bytes):
+            self.records = SampleRecords.frombytes(self.records)
 
 
-class Sample(Struct):
+class Sample(Struct, dict=True):
     """One response to a prompt, finished or partial.
 
     `logprobs` and `versions` have one entry per output token, because the policy can change in the
@@ -174,6 +185,12 @@ class Sample(Struct):
         if self.input_logprobs is not None:
             self.input_logprobs = Column("f", self.input_logprobs)
 
+    @functools.cached_property
+    def records(self) -> SampleRecords:
+        """The records of the tokens. They are no field, because they can be large: only chunks
+        carry them, and the journal keeps them in files."""
+        return SampleRecords()
+
     @classmethod
     def copy_of(cls, other: Sample) -> Self:
         """Return a new sample with copies of the tokens, log-probs, versions and finish reason of
@@ -186,11 +203,12 @@ class Sample(Struct):
         return int(np.count_nonzero(np.asarray(self.versions) != NOT_SAMPLED))
 
     def share_tokens(self, other: Sample) -> None:
-        """Make this sample use the same token, log-prob and version arrays as `other`, without
+        """Make this sample use the same tokens, log-probs, versions and records as `other`, without
         copying them."""
         self.output_ids = other.output_ids
         self.logprobs = other.logprobs
         self.versions = other.versions
+        self.records = other.records
         self.omitted = other.omitted
 
     def chunk(self, index: int, start: int) -> SampleChunk:
@@ -199,7 +217,8 @@ class Sample(Struct):
         `index` is this sample's index in its request.
         """
         tail = self.output_ids[start:], self.logprobs[start:], self.versions[start:]
-        return SampleChunk(index, start, *tail, self.finish_reason)
+        records = self.records.since(start) or msgspec.UNSET
+        return SampleChunk(index, start, *tail, self.finish_reason, records)
 
     def apply(self, chunk: SampleChunk) -> bool:
         """Replace this sample's tokens from `chunk.start` on with those of `chunk`, and return
@@ -213,6 +232,9 @@ class Sample(Struct):
         self.output_ids[chunk.start :] = chunk.output_ids
         self.logprobs[chunk.start :] = chunk.logprobs
         self.versions[chunk.start :] = chunk.versions
+        self.records.cut(chunk.start)
+        if chunk.records:
+            self.records.extend(chunk.records)
         self.finish_reason = chunk.finish_reason
         return True
 
@@ -297,6 +319,14 @@ class GenerateRequest(Struct, frozen=True, omit_defaults=True):
     stop_in_thinking: bool = True
     """Whether the strings in `sampling.stop` also end a sample inside thinking tags."""
 
+    records: dict[str, dict[str, Any]] = {}
+    """The kinds of records to report for each new token, with their parameters (see
+    models/token_records/). All tokens then come in chunks, which carry the records."""
+
+    records_from: Annotated[int, Meta(ge=1)] = 1
+    """The index of the first of `input_ids` whose record the caller lacks, for the kinds that cover
+    the input. Those records come with a sample's first token."""
+
     def __post_init__(self) -> None:
         if not self.timeout_s > 0:
             raise ValueError("timeout_s must be a positive number")
@@ -318,6 +348,18 @@ class GenerateRequest(Struct, frozen=True, omit_defaults=True):
         has_partials = self.held or self.partial_interval_tokens
         if self.score_from and (has_partials or self.stop_rules().max_new_tokens != 1):
             raise ValueError("score_from needs sampling.max_new_tokens = 1, and no partial samples")
+        if self.record_kinds() and not (self.packed and self.partial_interval_tokens):
+            raise ValueError("records needs packed and partial_interval_tokens")
+        if self.records and (self.group != POLICY or self.records_from > len(self.input_ids)):
+            raise ValueError("records needs the policy, and records_from within input_ids")
+
+    def record_kinds(self) -> list[RecordKind]:
+        return kinds.from_json(self.records) if self.records else []
+
+    @property
+    def recorded_inputs(self) -> int:
+        """The number of input tokens that get records, of the kinds that cover the input."""
+        return len(self.input_ids) - self.records_from
 
     def stop_rules(self) -> StopRules:
         return msgspec.convert(self.sampling, StopRules)
@@ -325,6 +367,11 @@ class GenerateRequest(Struct, frozen=True, omit_defaults=True):
 
 def count_tokens(samples: Sequence[Sample] | None) -> int:
     return sum(len(sample.output_ids) for sample in samples or ())
+
+
+def work_of(records: SampleRecords) -> int:
+    """How many tokens take as long to encode or copy as `records`, for `fairness.turn`."""
+    return records.nbytes // RECORD_BYTES_LIKE_A_TOKEN
 
 
 def _make_columns(tokens: Sample | SampleChunk) -> None:

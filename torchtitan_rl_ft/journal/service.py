@@ -28,6 +28,8 @@ from torchtitan_rl_ft.journal.protocol import why_not_restorable
 
 MAX_POLL_S = 30.0
 COMPARE_POLL_S = 1.0
+RECORD_READS = 4
+SEND_BYTES = 256 << 10
 
 R = TypeVar("R")
 
@@ -126,6 +128,8 @@ def routes(ledger: Ledger) -> list[web.RouteDef]:
     # All groups ask for a batch at the same time. With this lock, the first request hashes the
     # file, and the others find it verified.
     verifying = asyncio.Lock()
+    # All ranks ask for records at once, and must leave threads for the journal's writes.
+    reading = asyncio.Semaphore(RECORD_READS)
 
     async def batch_bytes(request: web.Request) -> web.FileResponse:
         with _http_errors(ledger):
@@ -133,6 +137,20 @@ def routes(ledger: Ledger) -> list[web.RouteDef]:
             async with verifying:
                 file = await asyncio.to_thread(ledger.journal.batch_file, batch_id)
         return web.FileResponse(file, headers={"Content-Type": "application/octet-stream"})
+
+    async def records(request: web.Request) -> web.StreamResponse:
+        places = (await read_body(request, m.RecordsRequest)).places
+        with _http_errors(ledger):
+            batch_id = int(request.match_info["batch_id"])
+            async with reading:
+                data = await asyncio.to_thread(ledger.journal.batch_records, batch_id, places)
+        response = web.StreamResponse(headers={"Content-Length": str(len(data))})
+        with contextlib.suppress(ConnectionError):
+            await response.prepare(request)
+            for start in range(0, len(data), SEND_BYTES):
+                await response.write(data[start : start + SEND_BYTES])
+                await asyncio.sleep(0)
+        return response
 
     return [
         post("attach", m.MemberRequest, attach),
@@ -173,6 +191,7 @@ def routes(ledger: Ledger) -> list[web.RouteDef]:
         web.get("/v1/ledger/dead", dead),
         web.get("/v1/ledger/absent", absent),
         web.get(r"/v1/batches/{batch_id:\d+}", batch_bytes),
+        web.post(r"/v1/batches/{batch_id:\d+}/records", records),
     ]
 
 

@@ -40,6 +40,7 @@ from torchtitan_rl_ft.base.stored_run import DRAWN, LAST_ORDER, POSITION
 from torchtitan_rl_ft.journal import drop_kinds
 from torchtitan_rl_ft.journal.audit import Audit, audit_rows, group_counts
 from torchtitan_rl_ft.journal.batch_files import FOLDER_NAME, BatchFiles
+from torchtitan_rl_ft.journal.batch_records import RECORD_KEYS, Place
 from torchtitan_rl_ft.journal.by_step import RECENT_STEPS
 from torchtitan_rl_ft.journal.database import FILE_NAME, Database
 from torchtitan_rl_ft.journal.discarding import (
@@ -58,6 +59,7 @@ from torchtitan_rl_ft.journal.owner import OwnerLock
 from torchtitan_rl_ft.journal.partials import Partials, forget
 from torchtitan_rl_ft.journal.protocol import BatchRef
 from torchtitan_rl_ft.journal.read_only import Rows
+from torchtitan_rl_ft.journal.record_files import ACCEPTED, RecordFiles
 from torchtitan_rl_ft.journal.records import BatchCorrupt, SealedBatch, StreamedBatch
 from torchtitan_rl_ft.journal.sweeper import Sweeper
 
@@ -164,7 +166,8 @@ class Journal(History, Partials, TurnTable, EngineRecords):
         super().__init__(db, events, wall_s)
         self.uuid = self._meta("uuid") or self._create_uuid()
         self._files = files
-        self.sweeper = Sweeper(db, files)
+        self.record_files = RecordFiles(files.folder, files.durable)
+        self.sweeper = Sweeper(db, files, self.record_files)
         # All batches up to this id are freed: a checkpoint covers them, and their files can go.
         self._freed_batch = int(self._meta("freed_batch") or 0)
         self._tidy_files()
@@ -183,9 +186,20 @@ class Journal(History, Partials, TurnTable, EngineRecords):
         self._files.remove(
             lambda batch_id, path: batch_id >= first_removable and path not in needed
         )
+        self._tidy_records()
         for batch_id, digest, payload_bytes in rows:
             if payload_bytes:
                 from_upgrade("journal:move_batch")(self._db, self._files, batch_id, digest)
+
+    def _tidy_records(self) -> None:
+        """Remove the records that no group needs. No group may be under way."""
+        if not self._db.has_readers():
+            query = "SELECT id FROM groups WHERE state = 'accepted' OR batch_id > ?"
+            self.sweeper.remove_records(self._freed_batch)
+            self.record_files.remove(
+                ACCEPTED,
+                lambda ids: {*ids} - {i for (i,) in self._db.all(query, self._freed_batch)},
+            )
 
     def _create_uuid(self) -> str:
         name = secrets.token_hex(8)
@@ -305,6 +319,8 @@ class Journal(History, Partials, TurnTable, EngineRecords):
                 _save_cursor(db, cursor)
             if events:
                 self._outbox.put_all(db, Kind.ACCEPT, events)
+        if any(RECORD_KEYS in (group.meta or ()) for group in groups):
+            self.sweeper.start_on_partials()
 
     def accepted(self, limit: int | None = None) -> list[PromptGroup]:
         """Return the accepted groups, which are in no batch yet, with their samples and oldest
@@ -621,6 +637,7 @@ class Journal(History, Partials, TurnTable, EngineRecords):
             # While the job runs, the files stay, because a trainer may still ask for one.
             if stopped:
                 self._files.remove(lambda batch_id, _: batch_id > last)
+                self._tidy_records()
         return Discarded(batches, groups)
 
     @property
@@ -698,6 +715,16 @@ class Journal(History, Partials, TurnTable, EngineRecords):
         as `batch_file`."""
         return self._unless_freed(batch_id, self._files.read)
 
+    def batch_records(self, batch_id: int, places: Sequence[Place]) -> memoryview:
+        """Return the bytes of some of a sealed batch's records. Any thread may call this. Raises
+        the same errors as `batch_file`."""
+        try:
+            return self._unless_freed(batch_id, lambda _: self.record_files.read(places))
+        except JournalCorrupt as e:
+            if self.step_of(batch_id) is None:  # the files of dropped groups may be gone
+                raise JournalStateError(f"batch {batch_id} is dropped") from e
+            raise
+
     def _unless_freed(self, batch_id: int, read: Callable[[BatchRef], T]) -> T:
         row = self._db.one("SELECT id, digest FROM batches WHERE id = ?", batch_id)
         if row is None:
@@ -714,9 +741,10 @@ class Journal(History, Partials, TurnTable, EngineRecords):
     def batch(self, batch_id: int) -> SealedBatch:
         """Read and decode a sealed batch. Raises the same errors as `batch_file`."""
         try:
-            return SealedBatch.from_bytes(self.batch_bytes(batch_id))
+            batch = SealedBatch.from_bytes(self.batch_bytes(batch_id))
         except BatchCorrupt as e:
             raise JournalCorrupt(f"{self._db.where}: batch {batch_id}: {e}") from e
+        return batch.reading_records(lambda places: self.batch_records(batch_id, places))
 
     def prompts(self, batch_id: int) -> dict[int, Any]:
         """Return the JSON prompts of a sealed batch, by group id. The prompts of a freed batch may

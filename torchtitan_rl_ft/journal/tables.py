@@ -9,9 +9,12 @@ from collections.abc import Callable, Generator
 from torchtitan_rl_ft.base.events.log import EventSink
 from torchtitan_rl_ft.journal.database import Database
 from torchtitan_rl_ft.journal.outbox import Outbox
+from torchtitan_rl_ft.journal.record_files import RecordFiles
 
 
 class Tables:
+    record_files: RecordFiles
+
     def __init__(self, db: Database, events: EventSink, wall_s: Callable[[], float]) -> None:
         self._db, self._events, self._wall_s = db, events, wall_s
         self._outbox = Outbox(db, events)
@@ -33,6 +36,19 @@ class Tables:
                 emits = self._outbox.take()
         for call in (*emits, *self._listeners):
             call()
+
+    def _places_column(self, table: str, *, add: bool = False) -> str:
+        """Return what selects the places of records in `partials` or `turns`. A table has that
+        column only once a job has stored records there, which first sets `add`."""
+        query = "SELECT 1 FROM pragma_table_info(?) WHERE name = 'records'"
+        if self._db.one(query, table):
+            return "records"
+        if not add:
+            return "NULL"
+        with self._db.write() as db:
+            if not db.execute(query, (table,)).fetchone():
+                db.execute(f"ALTER TABLE {table} ADD COLUMN records TEXT")
+        return "records"
 
     def _meta(self, key: str) -> str | None:
         row = self._db.one("SELECT value FROM meta WHERE key = ?", key)

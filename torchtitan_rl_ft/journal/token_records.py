@@ -60,7 +60,6 @@ class Track:
         return Records.joined(self.pieces)
 
 
-@dataclass(slots=True, eq=False)
 class SampleRecords:
     """A track for each `RecordKind.key`. The sample's first output token has the position 0, so the
     tokens of its input have negative ones.
@@ -69,7 +68,10 @@ class SampleRecords:
     whole, and is asked before a sample is continued or stored.
     """
 
-    tracks: dict[str, Track] = field(default_factory=dict)
+    __slots__ = ("tracks",)  # msgspec would encode a dataclass without calling `tobytes`
+
+    def __init__(self, tracks: dict[str, Track] | None = None) -> None:
+        self.tracks = tracks or {}
 
     def __bool__(self) -> bool:
         return bool(self.tracks)
@@ -91,12 +93,15 @@ class SampleRecords:
             own.pieces += track.pieces
             own.end = track.end + shift
 
-    def skip(self, start: int, end: int) -> None:
-        """Give empty records to these tokens of an observation, in the tracks that end there."""
-        for track in self.tracks.values():
-            if track.end == start:
-                track.pieces.append(Records.blank(end - start, track.pieces[0].values.dtype))
-                track.end = end
+    def add_reply(self, reply: SampleRecords, start: int, observed: int) -> None:
+        """Append a reply that begins at `start`, after an observation of `observed` tokens. Those
+        get empty records, unless the reply brings theirs."""
+        for key, track in reply.tracks.items():
+            own = self.tracks.get(key)
+            if own is not None and track.start == 0 and own.end == start - observed:
+                own.pieces.append(Records.blank(observed, own.pieces[0].values.dtype))
+                own.end = start
+        self.extend(reply, start)
 
     def cut(self, tokens: int) -> None:
         """Keep the records of the first `tokens` output tokens. Those of the input come and go with
@@ -120,7 +125,7 @@ class SampleRecords:
                 return kind.name
         return ""
 
-    def buffers(self) -> Iterator[bytes | memoryview]:
+    def _buffers(self) -> Iterator[bytes | memoryview]:
         """Yield the bytes of `tobytes` in parts, which are views of the arrays.
 
         They are the length of a JSON header, the header, and each track's lengths and values. The
@@ -141,7 +146,7 @@ class SampleRecords:
                 yield bytes(-sum(array.nbytes for array in arrays) % ALIGNMENT)
 
     def tobytes(self) -> bytes:
-        return b"".join(self.buffers())
+        return b"".join(self._buffers())
 
     @classmethod
     def frombytes(cls, data: bytes | memoryview) -> SampleRecords:

@@ -161,6 +161,7 @@ class BatchBuilder:
             loss_norm=loss_norm_of(rl, context.config.rollout),
             newest_version_only=rl.mask_off_policy_prefix,
             mask_truncated=rl.mask_truncated,
+            record_keys=[kind.key for kind in context.record_kinds],
         )
         if rl.mask_truncated and batch.meta["truncated/fraction"] == 1 and self._once.first():
             cause = (

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any
 
 from torchtitan_rl_ft.base.events.episodes import EpisodeSums
@@ -12,6 +13,7 @@ from torchtitan_rl_ft.config.planning.concurrency import group_limit
 from torchtitan_rl_ft.config.planning.job_plan import JobPlan
 from torchtitan_rl_ft.config.sections import Sections
 from torchtitan_rl_ft.journal.ledger import Ledger
+from torchtitan_rl_ft.models.token_records.kind import RecordKind
 from torchtitan_rl_ft.rollout.background import Background
 from torchtitan_rl_ft.rollout.frozen_groups import FrozenGroups
 from torchtitan_rl_ft.rollout.pipeline_metrics import PipelineMetrics
@@ -35,6 +37,8 @@ class RolloutContext:
         run: RunFolder,
         limit_is_set: bool = True,
         stage: Stage = FIRST_STAGE,
+        *,
+        record_kinds: Sequence[RecordKind],
     ) -> None:
         """Without `limit_is_set`, `rollout.max_concurrent_groups` grows with the engines."""
         self._limit_is_set = limit_is_set
@@ -50,6 +54,8 @@ class RolloutContext:
         self.waits = TrainingWaits(config.environment, events, self.losses)
         self.frozen = FrozenGroups(config, serving, events)
         self.stage = stage
+        self.record_kinds = record_kinds
+        """What engines must report for each token that is trained on."""
         self.metrics = PipelineMetrics(stage=stage.number)
         ledger.on_published(self.metrics.published)
         self.journal.on_change(self.background.wake)

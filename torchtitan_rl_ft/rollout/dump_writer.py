@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 from collections import deque
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
+
+import numpy as np
 
 from torchtitan_rl_ft.base.events import types as ev
 from torchtitan_rl_ft.base.events.history import FUNCTION_METRIC, SET_METRIC
 from torchtitan_rl_ft.config.derived.debug_mode import dump_path
 from torchtitan_rl_ft.journal.dump_files import DumpInvalid, DumpWriteError
 from torchtitan_rl_ft.journal.errors import JournalStateError
+from torchtitan_rl_ft.journal.records import SealedBatch
 from torchtitan_rl_ft.models.images.packs import read_image
 from torchtitan_rl_ft.rollout.context import RolloutContext
 from torchtitan_rl_ft.rollout.dumps import ModelIdentity, Origin, check_dump, make_dump, save_dump
@@ -88,7 +92,8 @@ class DumpWriter:
             codec = self._context.codec
             used = {image.digest for p in prompts.values() for image in codec.images(p["text"])}
             images = {digest: read_image(self._context.run.images, digest) for digest in used}
-            save_dump(path, replace(make_dump(origin, payload, prompts, codec), images=images))
+            dump = make_dump(origin, payload, prompts, codec)
+            save_dump(path, replace(dump, images=images, record_files=self._records(dump.batch)))
         meta, samples, tokens = self._journal.batch_info(ref.batch_id)
         return {
             "path": str(path),
@@ -101,6 +106,14 @@ class DumpWriter:
                 for k, v in meta.items()
                 if FUNCTION_METRIC.fullmatch(k) or SET_METRIC.fullmatch(k)
             },
+        }
+
+    def _records(self, batch: SealedBatch) -> dict[int, np.ndarray]:
+        """The file of each group, which is the records of its samples in order."""
+        groups = itertools.groupby(batch.record_places(), lambda place: place.group_id)
+        return {
+            group_id: np.frombuffer(self._journal.batch_records(batch.batch_id, [*own]), np.uint8)
+            for group_id, own in groups
         }
 
     def _exists(self, path: Path, step: int, digest: str) -> bool:

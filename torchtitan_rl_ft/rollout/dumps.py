@@ -1,4 +1,4 @@
-"""Rollout dumps: a sealed batch in a file, with its images, and the prompts and answers as text.
+"""Rollout dumps: a sealed batch in a file, with its images, records, prompts and answers.
 
 A dump holds exactly the sealed arrays, so a loaded batch has the digest of the original.
 """
@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import hashlib
 import json
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
@@ -16,6 +16,7 @@ import msgspec
 import numpy as np
 from tokenizers import Tokenizer
 
+from torchtitan_rl_ft.journal.batch_records import Place, checksum
 from torchtitan_rl_ft.journal.dump_files import (
     DumpInvalid,
     from_json_array,
@@ -41,6 +42,7 @@ from torchtitan_rl_ft.task.chat.codec import Codec
 KIND = "rollout"
 _GROUPS, _RESPONSES = "groups_json", "responses_json"
 _IMAGE = "image."  # and the digest
+_RECORDS = "records."  # and the id of a group
 
 
 @dataclass(frozen=True)
@@ -106,6 +108,7 @@ class RolloutDump:
     responses: list[str]
     origin: Origin
     images: Mapping[str, bytes] = field(default_factory=dict, repr=False)
+    record_files: Mapping[int, np.ndarray] = field(default_factory=dict, repr=False)
 
     @property
     def digest(self) -> str:
@@ -187,7 +190,8 @@ def save_dump(path: Path, dump: RolloutDump) -> None:
     if dump.images:
         head["images"] = len(dump.images)
     images = {_IMAGE + name: np.frombuffer(data, np.uint8) for name, data in dump.images.items()}
-    write_dump(path, KIND, head, {**dump.batch.arrays, **texts, **images})
+    records = {f"{_RECORDS}{group_id}": data for group_id, data in dump.record_files.items()}
+    write_dump(path, KIND, head, {**dump.batch.arrays, **texts, **images, **records})
 
 
 def load_dump(path: Path) -> RolloutDump:
@@ -199,13 +203,21 @@ def load_dump(path: Path) -> RolloutDump:
     if any(digest_of(data) != name for name, data in images.items()):
         raise DumpInvalid(f"{path} is damaged: an image does not match its digest")
     try:
+        stored = [name for name in arrays if name.startswith(_RECORDS)]
+        files = {int(name.removeprefix(_RECORDS)): arrays.pop(name) for name in stored}
+
+        def read(places: Sequence[Place]) -> bytes:
+            return b"".join(files[p.group_id][p.start : p.start + p.size].data for p in places)
+
         groups = from_json_array(arrays.pop(_GROUPS))
         responses = from_json_array(arrays.pop(_RESPONSES))
         if set(arrays) - set(OPTIONAL_ARRAYS) != set(ARRAYS):
             raise DumpInvalid(f"{path} is a dump of another format: it holds {sorted(arrays)}")
-        batch = SealedBatch(head["batch_id"], arrays, head["meta"])
+        batch = SealedBatch(head["batch_id"], arrays, head["meta"]).reading_records(read)
+        if any(checksum(read([p])) != p.checksum for p in batch.record_places()):
+            raise DumpInvalid(f"{path} is damaged: records do not match their checksum")
         prompts = {int(g["group_id"]): g["prompt"] for g in groups}
-        dump = RolloutDump(batch, prompts, responses, msgspec.convert(head, Origin), images)
+        dump = RolloutDump(batch, prompts, responses, msgspec.convert(head, Origin), images, files)
     except (KeyError, TypeError, ValueError) as e:
         raise DumpInvalid(f"{path} is not a complete dump: {type(e).__name__}: {e}") from e
     if digest(batch.to_bytes()) != dump.digest:

@@ -286,12 +286,18 @@ class EnvironmentEpisode(Episode):
         """Rebuild the episode's state from the records that the journal already has of it."""
         for row in self._partial.turns.pop(self.index, ()):
             await fairness.turn(len(row.record) // 16)
-            self._state.apply(msgspec.json.decode(row.record, type=Record), row.snapshot)
+            record = msgspec.json.decode(row.record, type=Record)
+            if isinstance(record, Reply) and row.records:
+                record.sample.records = row.records
+            self._state.apply(record, row.snapshot)
 
     async def _record(self, record: Record, snapshot: str | None = None) -> None:
         """Apply `record` to the episode's state, and return once it is written to the journal."""
         ends_reply = isinstance(record, EpisodeStart | Reply)
-        row = TurnRow(self.index, encode(record, packed=True), snapshot, ends_reply)
+        records = record.sample.records if isinstance(record, Reply) else None
+        row = TurnRow(
+            self.index, encode(record, packed=True), snapshot, ends_reply, records or None
+        )
         self._state.apply(record, snapshot)
         gives_up = isinstance(record, End) and record.outcome in ("failed", "abandoned")
         if not isinstance(record, FrozenReply):  # which comes in the middle of a call
@@ -546,6 +552,7 @@ class EnvironmentEpisode(Episode):
         self.prompt_ids = state.start.prompt_ids
         self.replies = len(state.turns)
         self.sequence_label = state.sequence.label
+        self.recorded_tokens = state.sequence.recorded_tokens
         self.stop = state.ask.stop
         self.request_suffix = f".{state.start.id}.{self.replies}"
         self.max_reply_tokens = state.room

@@ -39,6 +39,8 @@ class Episode:
         self.replies = 0
         self.sequence_label = 0
         """Tells the sequence of the next reply from the episode's others. 0 for the first."""
+        self.recorded_tokens = 1
+        """The leading tokens of the next reply's input that need no more records."""
         self.stop: list[str] = []
         """The stop strings of the next reply, besides rollout.stop."""
         self.request_suffix = ""

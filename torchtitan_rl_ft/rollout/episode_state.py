@@ -184,6 +184,12 @@ class SequenceState:
 
     parts: list[Turn | Observation] = field(default_factory=list)
 
+    @property
+    def recorded_tokens(self) -> int:
+        """Its tokens up to the end of the last reply, or else the first, which has no record."""
+        turns = (part for part in reversed(self.parts) if isinstance(part, Turn))
+        return next((turn.total_tokens for turn in turns), 1)
+
     def tokens(self) -> Sample:
         """All tokens after the prompt, up to the end of the last reply."""
         sequence = Sample()
@@ -191,6 +197,7 @@ class SequenceState:
             if isinstance(part, Turn):
                 at, reply = len(sequence.output_ids), part.reply
                 sequence.sources += [(at + start, at + end, by) for start, end, by in reply.sources]
+                sequence.records.add_reply(reply.records, at, len(part.after or ()))
                 sequence.output_ids += reply.output_ids
                 sequence.logprobs += reply.logprobs
                 sequence.versions += reply.versions

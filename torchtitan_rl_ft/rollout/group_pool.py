@@ -35,6 +35,7 @@ from torchtitan_rl_ft.models.platform.heap import trim_heap
 from torchtitan_rl_ft.rollout.batch_builder import BatchBuilder, group_name
 from torchtitan_rl_ft.rollout.context import RolloutContext
 from torchtitan_rl_ft.rollout.episode import GroupDropped
+from torchtitan_rl_ft.rollout.group_records import NO_RECORDS, GroupRecords
 from torchtitan_rl_ft.rollout.group_rollout import GroupFiltered, GroupRollout, ScoredGroup
 from torchtitan_rl_ft.rollout.job_environment import JobEnvironment
 from torchtitan_rl_ft.rollout.partials import PartialGroup, PartialWriter
@@ -72,6 +73,9 @@ limit keeps transactions short, because the ledger cannot answer trainers during
 MAX_GROUP_BYTES = 990_000_000
 """The size limit of one group's arrays. SQLite stores at most 1e9 bytes in a row, and the group's
 row also holds its prompt and the record of which engines sampled it."""
+
+RECORD_WRITES = 4
+"""The most groups whose records are written at a time. Each write has its own fsync."""
 
 TRIM_TOKENS = 1 << 15
 """After storing more tokens than this at once, the role returns free heap memory to the system.
@@ -111,10 +115,13 @@ class GroupPool:
         # Only one group at a time builds its arrays in a thread, or many groups that finish
         # together would occupy the whole thread pool.
         self._joining = asyncio.Lock()
+        self._storing = asyncio.Semaphore(RECORD_WRITES)
         teacher = teacher_group(context.config)
         self._teacher = Teacher(context, teacher) if teacher else None
         interval = context.config.recovery.partial_interval_tokens
         self.partials = PartialWriter(self._journal, context.events, interval)
+        self._records = GroupRecords(self._journal.record_files, context.record_kinds)
+        self._discard_without_records()
         self._load_pending()
         self._tasks: dict[int, tuple[PromptGroup, asyncio.Task[None]]] = {}
         # This holds each scored group that is not yet in the journal, with the data for its event.
@@ -132,6 +139,18 @@ class GroupPool:
         cursor = self._journal.cursor()
         if cursor is not None and hasattr(source, "load_state_dict"):
             source.load_state_dict(cursor)
+
+    def _discard_without_records(self) -> None:
+        """Have the accepted groups that lack records generated again, or drop them if their
+        episodes must not be repeated."""
+        accepted = self._batches.accepted
+        for group in [g for g in accepted.values() if not self._records.has_all(g)]:
+            del accepted[group.group_id]
+            if self.may_repeat:
+                self._journal.start_over([group.group_id])
+                self._note_discard(group.group_id, NO_RECORDS, len(group.arrays["tokens"]))
+            else:
+                self._journal.drop(group.group_id, f"{GENERATION} failed: {NO_RECORDS}")
 
     def _load_pending(self) -> None:
         """Read the unfinished groups from the journal.
@@ -339,6 +358,9 @@ class GroupPool:
         self._journal.forget_turns(group_id)
         del self._places[group_id]
         self._unstarted.appendleft(self._suspended.pop(group_id))
+        self._note_discard(group_id, reason, tokens)
+
+    def _note_discard(self, group_id: int, reason: str, tokens: int) -> None:
         events = self._context.events
         name = group_name(group_id)
         ev.emit(events, ev.Partial, phase="discard", cause=reason, subject=name, tokens=tokens)
@@ -454,9 +476,14 @@ class GroupPool:
         partial = self._playing.get(group_id)
         if partial is None:
             step = self._places[group_id] if self._environment(prompt) else None
-            partial = await self.partials.restore(
-                group_id, self._config.rl.samples_per_prompt, step
-            )
+            samples = self._config.rl.samples_per_prompt
+            partial = await self.partials.restore(group_id, samples, step)
+            if not self._records.can_continue(partial.turns):
+                if not self.may_repeat:
+                    return self._drop(group_id, f"{GENERATION} failed: {NO_RECORDS}")
+                self._journal.forget_turns(group_id)
+                self._note_discard(group_id, NO_RECORDS, partial.tokens)
+                partial = await self.partials.restore(group_id, samples, step)
             if self._environment(prompt):
                 self._playing[group_id] = partial
         try:
@@ -478,6 +505,12 @@ class GroupPool:
             await self._transcripts.add(group_id, prompt, partial.episodes, str(e))
             origin = self._origin(group_id, partial, trained=False)
             return self._drop(group_id, str(e), sums, origin)
+        stored: dict[str, Any] = {}
+        if self._context.record_kinds:
+            async with self._storing:
+                parts = scored.prompts, scored.samples
+                places, stored = await asyncio.to_thread(self._records.store, group_id, *parts)
+            arrays |= places
         await self._transcripts.add(group_id, prompt, partial.episodes)
         group = AcceptedGroup(
             group_id,
@@ -488,6 +521,7 @@ class GroupPool:
             started_s=started_s,
             episodes=sums_of(scored.transcripts),
             meta=scored.outcomes()
+            | stored
             | self._origin(group_id, partial, trained=True)
             | self._for_rescoring(group_id, prompt, scored),
         )

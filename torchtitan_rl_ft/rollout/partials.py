@@ -165,6 +165,7 @@ class PartialWriter:
         self._turns: list[tuple[tuple[int, int, TurnRow], asyncio.Event]] = []
         self._arrived = asyncio.Event()
         self._idle = asyncio.Event()
+        self._restoring = asyncio.Lock()  # or a restart would occupy the whole thread pool
 
     async def restore(self, group_id: int, n: int, policy_step: int | None = None) -> PartialGroup:
         """Return the group as far as the journal has it. Later changes to it are journaled too.
@@ -177,8 +178,9 @@ class PartialWriter:
         """
 
         def write_later(chunks: Sequence[SampleChunk]) -> None:
-            self._unwritten += ((group_id, chunk) for chunk in chunks)
-            self._arrived.set()
+            if self._interval_tokens:  # chunks also come for the sake of records
+                self._unwritten += ((group_id, chunk) for chunk in chunks)
+                self._arrived.set()
 
         async def write(row: TurnRow) -> None:
             assert policy_step is not None
@@ -203,8 +205,10 @@ class PartialWriter:
                 group.turns.setdefault(row.sample, []).append(row)
         chunks = self._journal.partial_count(group_id) if self._interval_tokens else 0
         if chunks:
+            async with self._restoring:
+                stored = await asyncio.to_thread(self._journal.partial, group_id)
             await turn(chunks * self._interval_tokens)
-            group.load(self._journal.partial(group_id))
+            group.load(stored)
         if group.tokens:
             ev.emit(self._events, ev.Partial, phase="resume", group=group_id, tokens=group.tokens)
         return group

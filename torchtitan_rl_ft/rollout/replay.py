@@ -126,6 +126,9 @@ class DumpReplay:
             step=step,
             loss_norm=source.loss_norm,
         )
+        for group_id, file in {(p.group_id, p.file) for p in batch.record_places()}:
+            data = dump.record_files[group_id].data
+            await asyncio.to_thread(self._journal.record_files.copy_in, group_id, file, data)
         written = await asyncio.to_thread(
             self._journal.write_batch, batch.streamed(), batch.batch_id
         )

@@ -17,9 +17,11 @@ from torchtitan_rl_ft.base.events import types as ev
 from torchtitan_rl_ft.base.liveness import clock
 from torchtitan_rl_ft.config.derived.evaluation import Sampling
 from torchtitan_rl_ft.journal.samples import GenerateRequest, Sample, SampleChunk
+from torchtitan_rl_ft.models.token_records import kinds
 from torchtitan_rl_ft.rollout.context import RolloutContext
 from torchtitan_rl_ft.rollout.environment_episode import EnvironmentEpisode
 from torchtitan_rl_ft.rollout.episode import Episode
+from torchtitan_rl_ft.rollout.group_records import NO_RECORDS
 from torchtitan_rl_ft.rollout.partials import PartialGroup
 from torchtitan_rl_ft.rollout.serving_client import (
     UNAVAILABLE_RETRY_S,
@@ -30,6 +32,9 @@ from torchtitan_rl_ft.rollout.serving_client import (
     sequence_seed,
 )
 from torchtitan_rl_ft.task.plugins.protocols import Prompt
+
+RECORDS_INTERVAL_TOKENS = 256
+"""Records come only in chunks, and chunks of more tokens would keep the event loops busy."""
 
 
 class Evaluated(NamedTuple):
@@ -66,6 +71,7 @@ class Replies:
         self._partial = partial
         self._why_too_old = why_too_old
         self._evaluated = evaluated
+        self._kinds = () if evaluated else context.record_kinds
         # Give requests a new id after each rewind. Serving merges equal requests, and may still be
         # running one that was cancelled by the rewind. That request may have tokens from the older
         # weights that the rewind installed, so it must not be merged with a new request. The count
@@ -104,12 +110,16 @@ class Replies:
             else:
                 self.asked_s = clock.real()
             self._discard_if_too_old(partial)
+            self._discard_without_records(partial, template)
             partial.grew = False
             request_id = f"{template.request_id}.{failures}{self._id_suffix}"
             request = replace(template, request_id=request_id, held=partial.held())
             try:
                 samples = await context.serving.generate(request, on_chunks)
                 partial.complete(samples)
+                for sample in samples:
+                    if name := self._missing_kind(sample, template):
+                        raise GenerationFailed(f"a sample lacks records of the kind {name!r}")
                 context.ledger.note_progress()
                 context.starvation.available()
                 # `affinity` is set only for episodes with an environment. Their turns may be too
@@ -162,6 +172,19 @@ class Replies:
         events = self._context.events
         ev.emit(events, ev.Partial, phase="discard", cause=cause, subject=self._name, tokens=tokens)
 
+    def _discard_without_records(self, partial: PartialGroup, request: GenerateRequest) -> None:
+        """Discard the unfinished replies that lack records: an earlier job did not ask for these,
+        or their file is damaged."""
+        lacking = [i for i, s in enumerate(partial.samples) if self._missing_kind(s, request)]
+        if lacking:
+            tokens = sum(len(partial.samples[i].output_ids) for i in lacking)
+            partial.add([SampleChunk(i, 0, [], [], []) for i in lacking])
+            fields = {"cause": NO_RECORDS, "subject": self._name, "tokens": tokens}
+            ev.emit(self._context.events, ev.Partial, phase="discard", **fields)
+
+    def _missing_kind(self, sample: Sample, request: GenerateRequest) -> str:
+        return sample.records.missing(self._kinds, request.recorded_inputs, len(sample.output_ids))
+
     def _request(self, episodes: Sequence[Episode]) -> GenerateRequest:
         """Build the request for the next reply of `episodes`, with one seed for each."""
         config = self._context.config
@@ -189,6 +212,9 @@ class Replies:
         seeds = [
             sample_seed(config.rl.seed, epoch, prompt.index, offset + e.index) for e in episodes
         ]
+        interval = 0 if evaluated else config.recovery.partial_interval_tokens
+        if self._kinds:
+            interval = min(interval or RECORDS_INTERVAL_TOKENS, RECORDS_INTERVAL_TOKENS)
         return GenerateRequest(
             request_id=self._name + first.request_suffix,
             input_ids=first.input_ids(),
@@ -196,11 +222,13 @@ class Replies:
             sampling=sampling,
             seeds=[sequence_seed(seed, first.sequence_label) for seed in seeds],
             timeout_s=config.rollout.request_timeout_s,
-            partial_interval_tokens=0 if evaluated else config.recovery.partial_interval_tokens,
+            partial_interval_tokens=interval,
             trace=config.observability.trace_samples and not evaluated,
             packed=True,
             stop_in_thinking=False,
             affinity=self._name if isinstance(first, EnvironmentEpisode) else "",
+            records=kinds.to_json(self._kinds),
+            records_from=first.recorded_tokens if self._kinds else 1,
         )
 
 

@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any, Literal
 import numpy as np
 
 from torchtitan_rl_ft.base.events.episodes import EpisodeSums
+from torchtitan_rl_ft.journal.batch_records import PLACE_ARRAYS, RECORD_KEYS
 from torchtitan_rl_ft.journal.records import (
     LOSS_DIVISOR,
     PER_TOKEN,
@@ -67,6 +68,8 @@ GROUP_ARRAYS: dict[str, Any] = {
     "rewards": np.float32,
     # [S] A sample that was cut at the length limit has 1, and any other has 0.
     "truncated": np.uint8,
+    # [R] These say where each sequence's records are (see group_records.py), if the job needs any.
+    **dict.fromkeys(PLACE_ARRAYS, np.int64),
 }
 
 
@@ -236,6 +239,7 @@ def seal(
     loss_norm: LossNorm,
     newest_version_only: bool = False,
     mask_truncated: bool = False,
+    record_keys: Sequence[str] = (),
 ) -> StreamedBatch:
     """Build a training batch from `groups`. The journal later assigns its id.
 
@@ -255,6 +259,7 @@ def seal(
         newest_version_only: Whether to train only on those tokens of a sample that its newest
             policy sampled.
         mask_truncated: Whether to leave out the samples that were cut at a length limit.
+        record_keys: The kinds of records that the batch offers. Every group must have them.
     """
     versions = {v for group in groups for v in group.versions}
     ages = {v: age_of(v) for v in versions}
@@ -276,6 +281,9 @@ def seal(
     meta = _meta(groups, masked, version)
     if isinstance(loss_norm, int):
         meta[LOSS_DIVISOR] = loss_norm
+    if record_keys:
+        meta[RECORD_KEYS] = sorted(record_keys)
+        arrays |= {name: np.concatenate([g.arrays[name] for g in groups]) for name in PLACE_ARRAYS}
     if sequences.max() > 1:
         arrays["episode_of"] = np.arange(len(sequences)).repeat(sequences)
         meta["samples"] = len(sequences)

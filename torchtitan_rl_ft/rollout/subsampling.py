@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import numpy as np
 
+from torchtitan_rl_ft.journal.batch_records import PLACE_ARRAYS
 from torchtitan_rl_ft.journal.dump_files import SAMPLE_INDICES
 from torchtitan_rl_ft.journal.records import LOSS_DIVISOR, PER_TOKEN, SealedBatch, episode_of
 from torchtitan_rl_ft.rollout.sealing import LossNorm, loss_weights
 
-_PER_SAMPLE = ("prompt_lens", "advantages", "rewards", "group_ids")
+_PER_SAMPLE = ("prompt_lens", "advantages", "rewards", "group_ids", *PLACE_ARRAYS)
 
 
 def subsample(
@@ -32,7 +33,7 @@ def subsample(
     samples = np.flatnonzero(np.isin(a["group_ids"], kept))
     lengths = batch.lengths()
     tokens = np.isin(np.repeat(np.arange(batch.n_samples), lengths), samples)
-    arrays = {name: a[name][samples] for name in _PER_SAMPLE}
+    arrays = {name: a[name][samples] for name in _PER_SAMPLE if name in a}
     arrays |= {name: a[name][tokens] for name in PER_TOKEN if name in a}
     arrays["sample_offsets"] = np.concatenate([[0], np.cumsum(lengths[samples])]).astype(np.int64)
     _, firsts, episodes = np.unique(episode_of(a)[samples], return_index=True, return_inverse=True)
@@ -51,4 +52,4 @@ def subsample(
         meta[LOSS_DIVISOR] = loss_norm
     if "episode_of" in a:
         arrays["episode_of"], meta["samples"] = episodes.astype(np.int32), len(rewards)
-    return SealedBatch(batch.batch_id, arrays, meta)
+    return SealedBatch(batch.batch_id, arrays, meta, batch.stored_records)

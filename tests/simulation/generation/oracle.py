@@ -7,6 +7,7 @@ from itertools import pairwise
 
 import msgspec
 import numpy as np
+import record_kinds
 
 from simulation.generation.calls import CALL
 from simulation.generation.task import TOKENIZER
@@ -97,6 +98,7 @@ class Oracle:
             sources[group].append(source_at)
             seeds.add(stint.seed)
         assert len(seeds) == job.groups * job.samples
+        self._check_records(batch)
         if job.mode == "semi_async":
             assert [*ages.values()].count(0) >= math.ceil(job.groups / 2), "too few fresh groups"
         for origin in journal.origins_in(batch.batch_id):
@@ -104,6 +106,25 @@ class Oracle:
                 real = {sources[span.group_id][span.sample][i] for i in range(span.start, span.end)}
                 resumed = not span.source and self._lost_calls
                 assert real == {span.source} or resumed, f"{real} wrote {span}"
+
+    def check_asks_for_records(self, body, wanted):
+        assert ("routed_experts_start_len" in body) == ("top_logprobs_num" in body) == wanted
+
+    def _check_records(self, batch):
+        """A token's record comes from the stint that sampled it. That of an input comes from the
+        stint that sampled the next reply's first token."""
+        assert batch.has_records("choices") == batch.has_records("routes") == self.scenario.records
+        arrays = batch.arrays
+        for sample, (first, end) in enumerate(pairwise(arrays["sample_offsets"])):
+            if not self.scenario.records:
+                break
+            sampled = np.flatnonzero(arrays["versions"][first:end] != NOT_SAMPLED)
+            following = sampled[np.searchsorted(sampled, np.arange(end - first))]
+            stints = (-arrays["logprobs"][first:end][following]).astype(int).tolist()
+            tokens = arrays["tokens"][first:end].tolist()
+            record_kinds.check(batch, sample, tokens, sampled.tolist(), stints)
+            self.seen["tokens with records"] += len(tokens)
+            self.seen["continued with records"] += len({*stints}) > 1
 
     def _check_evaluation(self, step, number):
         record = json.loads(RunFolder(self.world.folder).evaluation(step).read_text())

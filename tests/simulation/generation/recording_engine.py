@@ -3,6 +3,8 @@
 import asyncio
 import contextvars
 
+import record_kinds
+
 from benchmarks.placement.engine import ModelledEngine
 from simulation.generation.calls import CALL, Stint
 from torchtitan_rl_ft.serving.engines.client import EngineRefused, EngineTimeout, EngineUnreachable
@@ -40,9 +42,16 @@ class RecordingEngine(ModelledEngine):
         oracle.stints += stints
         call.stints += stints
 
+        sequences = [ids.tolist() for ids in body["input_ids"]]
+        wants_records = self.world.scenario.records and call.name.startswith("group")
+        self.world.check(oracle.check_asks_for_records, body, wants_records)
+
         def sign(message):
             index, ids, meta = message["index"], message["output_ids"], message["meta_info"]
             meta["output_token_logprobs"] = [(-first - index, token, None) for token in ids]
+            is_first = not stints[index].sent
+            meta |= record_kinds.fields(body, sequences[index], ids, first + index, is_first)
+            sequences[index] += ids
             stints[index].sent += len(ids)
             stints[index].ended = meta["finish_reason"] is not None
             context.run(take, message)  # the engine calls this from its own timer

@@ -46,6 +46,8 @@ class Scenario:
     cache_tokens: int = 50_000
     pause_mode: str = "retract"
     kinds: tuple[str, ...] = ()
+    records: bool = False
+    """The job needs two kinds of records, one of which covers the input."""
 
     @classmethod
     def of(cls, seed):
@@ -70,6 +72,7 @@ class Scenario:
             cache_tokens=rng.choice([900, 2000, 50_000]),
             pause_mode=rng.choice(["retract", "in_place", "abort"]),
             kinds=tuple(kind for kind in KINDS if rng.random() < share),
+            records=rng.random() < 0.5,
         )
 
     @property

@@ -31,11 +31,13 @@ def test_the_seeds_provoke_what_they_claim():
     seen = sum(map(survive, SEEDS), Counter())
     placement = "split", "running move", "queued move", "left a stall"
     effects = "full cache", "refused_requests", "continued_tokens", "several versions", "supersede"
+    effects += ("continued with records",)
     assert [what for what in (*KINDS, *placement, *effects) if not seen[what]] == []
     jobs = [Scenario.of(seed) for seed in SEEDS if survive(seed)["moved_samples"]]
     assert {job.mode for job in jobs} == {"sync", "semi_async", "async"}
     assert {job.pause_mode for job in jobs} == {"retract", "in_place", "abort"}
-    for feature in ("eval_interval", "episodes", "stop", "penalties", "partial_tokens", "kinds"):
+    features = "eval_interval", "episodes", "stop", "penalties", "partial_tokens", "kinds"
+    for feature in (*features, "records"):
         assert {bool(getattr(job, feature)) for job in jobs} == {False, True}, feature
 
 
@@ -48,7 +50,7 @@ def test_a_sync_job_has_the_samples_of_one_without_moves_or_faults():
 
 
 def test_a_seed_repeats_every_event():
-    scenario = Scenario(seed=1, mode="async", max_age=1, episodes=True, kinds=KINDS)
+    scenario = Scenario(seed=1, mode="async", max_age=1, episodes=True, kinds=KINDS, records=True)
     assert World(scenario).run().story() == World(scenario).run().story()
 
 

@@ -15,6 +15,7 @@ import uuid
 from collections import Counter
 from pathlib import Path
 
+import record_kinds
 from aiohttp import web
 from rollout_parts import MEMBER, Host, judge_of
 
@@ -28,6 +29,7 @@ from simulation.generation.serving_process import Serving, ask_host, pulse_of
 from simulation.virtual_loop import VirtualLoop
 from torchtitan_rl_ft.base.concurrency.changes import Changes
 from torchtitan_rl_ft.journal.samples import GenerateRequest
+from torchtitan_rl_ft.models.token_records import kinds
 from torchtitan_rl_ft.rollout.job_environment import Environments, JobEnvironment
 from torchtitan_rl_ft.rollout.serving_client import ServingUnavailable
 from torchtitan_rl_ft.serving.engines import pulses
@@ -90,6 +92,7 @@ class World:
             (Changes, "__hash__", number),
             (uuid, "uuid4", lambda: uuid.UUID(int=self.rng.getrandbits(128))),
             (web, "StreamResponse", StreamResponse),
+            (kinds, "KINDS", [*map(type, record_kinds.BOTH)]),
             (Suspects, "failed", suspect),
             (pulses.EnginePulses, "_records", pulse_of),
             (pulses, "_call", ask_host),
@@ -140,6 +143,7 @@ class World:
                 eval_interval=job.eval_interval,
                 config=self.config,
                 codec=codec,
+                record_kinds=record_kinds.BOTH if job.records else (),
             )
             self.host.events.emit = self.emit
             self.rollout = self.spawn(self.host.loop.run())

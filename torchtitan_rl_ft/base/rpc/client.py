@@ -68,9 +68,11 @@ class RoleClient:
     def get(self, path: str, *, deadline_s: float, **params: Any) -> Any:
         return json.loads(self._request("GET", path, deadline_s, params=params))
 
-    def download(self, path: str, *, deadline_s: float) -> memoryview:
-        """Get bytes, without a second copy. The deadline ends no transfer that advances."""
-        return self._request("GET", path, deadline_s, read=_into_buffer)
+    def download(self, path: str, *, deadline_s: float, body: Any = None) -> memoryview:
+        """Get bytes, without a second copy. The deadline ends no transfer that advances. With a
+        `body`, the request is a POST."""
+        method = "GET" if body is None else "POST"
+        return self._request(method, path, deadline_s, read=_into_buffer, json=body)
 
     def post(self, path: str, body: dict[str, Any] | msgspec.Struct, *, deadline_s: float) -> Any:
         """A struct is encoded ten times as fast, but NaN and infinity become null."""

@@ -138,6 +138,11 @@ def captured(job: Resolved, redactor: Redactor, damaged: Collection[str]) -> Gen
                 sources |= stack.enter_context(held_open(Path(target.base.path)))
             for path in target.batch_files:
                 hold(path).sha256 = path.stem.partition("-")[2]
+            for path in target.record_files:
+                hold(path)
+            for path in Reach(rows).unsealed_record_files():
+                with contextlib.suppress(FileNotFoundError):  # its group has just advanced
+                    hold(path)
             backup.write(rows, copy)
         backup.hide_causes(copy, withheld, lambda end: withholding.in_end(end, redactor))
         hold(copy, JOURNAL)

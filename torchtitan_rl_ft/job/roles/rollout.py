@@ -34,6 +34,7 @@ from torchtitan_rl_ft.config.derived.model_folder import model_folder
 from torchtitan_rl_ft.config.derived.profile_steps import parse_steps
 from torchtitan_rl_ft.config.derived.retention import limited_by_disk
 from torchtitan_rl_ft.config.derived.start_state import holds_run
+from torchtitan_rl_ft.config.derived.token_records import needed_kinds
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.planning import concurrency
 from torchtitan_rl_ft.config.planning.job_plan import JobPlan
@@ -191,7 +192,15 @@ async def _run(resolved: Resolved, folder: RunFolder, events: EventLog) -> int:
         else:
             is_set = resolved.is_set(concurrency.KEY)
             context = RolloutContext(
-                sections, ledger, client, codec, events, folder, is_set, plugged.stage
+                sections,
+                ledger,
+                client,
+                codec,
+                events,
+                folder,
+                is_set,
+                plugged.stage,
+                record_kinds=needed_kinds(resolved),
             )
             judges = Judges(resolved, functools.partial(log.warn, events), context.frozen)
             await stack.enter_async_context(answering(judges.answer, judges.complete))

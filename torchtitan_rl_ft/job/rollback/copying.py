@@ -51,6 +51,7 @@ def files_to_copy(
         *(run.journal / name for name in (FILE_NAME, f"{FILE_NAME}-wal")),
         *(run.journal / name for name in (experiment.FILE, outdated_samples.FILE)),
         *target.batch_files,
+        *target.record_files,
         *glob(stages.folder_of(run), "[!.]*"),
         *(run.weights / VERSIONS_FILE, run.plugin_history),
         *logs_of(run),

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -40,6 +40,9 @@ class Target:
     sealed: int
     unsealed_groups: int
 
+    record_files: Sequence[Path] = ()
+    """Those of the batches in `batch_files`."""
+
 
 def find_target(job: Resolved, step: int, mirrored: Collection[CheckpointRef] = ()) -> Target:
     """The caller can fetch the `mirrored` checkpoints. Raises ConfigError, which names the steps
@@ -66,7 +69,10 @@ def find_target(job: Resolved, step: int, mirrored: Collection[CheckpointRef] = 
             end, why = next((each for each in damaged if each[1]), (0, None))
             if why is None:
                 files = reach.batch_files(base.step, step)
-                return Target(step, base, files, problems, tip, reach.sealed, reach.unsealed_groups)
+                now = tip, reach.sealed, reach.unsealed_groups
+                return Target(
+                    step, base, files, problems, *now, reach.record_files(base.step, step)
+                )
             problems.append(why)
             bases[base] = range(base.step, end)
     if not problems:
@@ -85,8 +91,9 @@ def latest_target(job: Resolved, reach: Reach, damaged: Collection[str] = ()) ->
     for base in itertools.chain(loadable_checkpoints(job, reach, damaged), [_INITIAL]):
         if base.step >= reach.freed_through:
             files = reach.batch_files(base.step, reach.sealed)
+            records = reach.record_files(base.step, reach.sealed)
             return Target(
-                reach.tip, base, files, [], reach.tip, reach.sealed, reach.unsealed_groups
+                reach.tip, base, files, [], reach.tip, reach.sealed, reach.unsealed_groups, records
             )
     return None
 

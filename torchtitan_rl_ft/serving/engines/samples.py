@@ -6,12 +6,14 @@ import functools
 import math
 import struct
 from array import array
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import numpy as np
 
 from torchtitan_rl_ft.journal.samples import FROZEN_VERSION, Column, Sample
+from torchtitan_rl_ft.journal.token_records import SampleRecords, Track
+from torchtitan_rl_ft.models.token_records.kind import RecordKind
 from torchtitan_rl_ft.serving.engines.sample_times import LegTimes
 
 ABORTED = "abort"
@@ -43,6 +45,7 @@ class Draft(Sample):
         if removed or self.finish_reason is not None:
             self.revised.append(length)
         del self.output_ids[length:], self.logprobs[length:], self.versions[length:]
+        self.records.cut(length)
         self.sources = [(a, min(b, length), by) for a, b, by in self.sources if a < length]
         self.finish_reason = None
         return removed
@@ -81,6 +84,10 @@ class Leg:
         self.times: LegTimes | None = None
         self.prompt_tokens = 0
         """The length of a prompt with images. An engine that counts another has rescaled them."""
+        self.kinds: Sequence[RecordKind] = ()
+        """The kinds of records that the engine was asked for."""
+        self.recorded_inputs = 0
+        """The number of input tokens whose records precede those of the leg's first tokens."""
 
     @property
     def tokens(self) -> int:
@@ -120,6 +127,7 @@ class Leg:
         newest = oldest if text == self._newest_text else self._version(text)
         if new and self._scored:
             draft.input_logprobs = self._input_logprobs(meta["input_token_logprobs"])
+        records = self._records(meta, array("i", ids)) if new and self.kinds else None
         spans: list[dict[str, Any]] | None = meta.get("weight_versions")
         if spans is None:
             draft.versions.frombytes(_INT32(newest if newest < oldest else oldest) * new)
@@ -130,11 +138,29 @@ class Leg:
             self.cached_tokens = cached if isinstance(cached, int) else 0
         draft.output_ids.frombytes(ids)
         draft.logprobs.frombytes(logprobs)
+        if records:
+            draft.records.extend(records)
         draft.max_version, self._newest, self._newest_text = newest, newest, text
         draft.engine = self.engine
         draft.finish_reason = reason if reason != ABORTED else None
         self.ended = reason is not None
         return new
+
+    def _records(self, meta: dict[str, Any], ids: Sequence[int]) -> SampleRecords:
+        """The records of the new tokens `ids`, and of the input if these are the sample's first."""
+        found, done = SampleRecords(), len(self.draft.output_ids)
+        for kind in self.kinds:
+            rows = kind.parse(meta, ids)
+            inputs = self.recorded_inputs if kind.covers_input and not self.tokens else 0
+            if len(rows) != inputs + len(ids) or rows.values.dtype != kind.dtype:
+                raise AnswerInvalid(
+                    f"{self.engine}: {inputs + len(ids)} tokens have {len(rows)} records of the "
+                    f"kind {kind.name!r}, of type {rows.values.dtype}"
+                )
+            if done and inputs:  # another sample of the request needed them
+                rows, inputs = rows.between(inputs, len(rows)), 0
+            found.tracks[kind.key] = Track.of(rows, done - inputs)
+        return found
 
     def _correct(self, versions: array[int]) -> None:
         """Replace the estimated versions with those in SGLang's last message."""

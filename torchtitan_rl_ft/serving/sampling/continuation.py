@@ -122,7 +122,7 @@ def request_body(
         samples: All samples of the request, with the tokens that they have so far.
         missing: The indices of the samples to send, in the order in which to send them.
         interval: The number of tokens that the engine streams in one message. The response is
-            streamed only if it can be longer than that.
+            streamed only if it can be longer than that, or has records.
         stop_of: Returns the stop strings for a sample's index, which replace the request's.
     """
     sampling, rules = request.sampling, request.stop_rules()
@@ -156,8 +156,18 @@ def request_body(
         body["image_data"] = images
     if request.score_from:
         body["logprob_start_len"] = request.score_from - 1
-    body["stream"] = rules.max_new_tokens - min(lengths) > interval
+    for kind in request.record_kinds():
+        body |= kind.request_fields(first_recorded_input(request, samples, missing))
+    body["stream"] = bool(request.records) or rules.max_new_tokens - min(lengths) > interval
     return body
+
+
+def first_recorded_input(
+    request: GenerateRequest, samples: Sequence[Sample], missing: Sequence[int]
+) -> int | None:
+    """Return the index of the first input token whose record an engine must report for the samples
+    `missing`. Return None if all of them have tokens, and so have had those records."""
+    return None if all(samples[i].output_ids for i in missing) else request.records_from
 
 
 def stop_tokens(model: Path) -> frozenset[int]:

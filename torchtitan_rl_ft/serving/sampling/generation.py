@@ -9,7 +9,7 @@ import asyncio
 
 from aiohttp import web
 
-from torchtitan_rl_ft.base.concurrency.fairness import turn
+from torchtitan_rl_ft.base.concurrency.fairness import TOKENS_PER_ITERATION, turn
 from torchtitan_rl_ft.base.liveness import clock
 from torchtitan_rl_ft.base.rpc.server import RequestError
 from torchtitan_rl_ft.journal.samples import (
@@ -22,6 +22,7 @@ from torchtitan_rl_ft.journal.samples import (
     Sample,
     count_tokens,
     encode,
+    work_of,
 )
 from torchtitan_rl_ft.models.images.packs import ImageLost
 from torchtitan_rl_ft.serving.sampling.progress import CallerView, Progress
@@ -103,7 +104,10 @@ class Responder:
         """
         await self._wait()
         try:
-            body = await self._encode(self._generation.result())
+            samples = self._generation.result()
+            if self._view is not None and any(sample.records for sample in samples):
+                await self._send_chunks(self._view)  # only chunks carry records
+            body = await self._encode(samples)
         except RequestError as e:
             view = self._view
             if self._stream is None and not self._has_tokens_to_resume_from(e):
@@ -170,7 +174,14 @@ class Responder:
         return encode({"samples": fields}, packed=self._packed)
 
     async def _send_chunks(self, view: CallerView) -> None:
-        await self._send_line(encode({"partial": view.catch_up()}, packed=self._packed))
+        chunks = view.catch_up()
+        work = [work_of(chunk.records) if chunk.records else 0 for chunk in chunks]
+        if sum(work) <= TOKENS_PER_ITERATION:
+            return await self._send_line(encode({"partial": chunks}, packed=self._packed))
+        # Large records get a line for each sample, so that neither role is busy with one for long.
+        for chunk, tokens in zip(chunks, work, strict=True):
+            await turn(tokens)
+            await self._send_line(encode({"partial": [chunk]}, packed=self._packed))
 
     async def _send_line(self, body: bytes) -> None:
         """Write one line of the streamed response. The first line starts the stream."""

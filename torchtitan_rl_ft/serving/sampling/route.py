@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from torchtitan_rl_ft.base.concurrency.fairness import turn
 from torchtitan_rl_ft.base.rpc.server import RequestError, read_body
-from torchtitan_rl_ft.journal.samples import GenerateRequest, RequestRejected, count_tokens
+from torchtitan_rl_ft.journal.samples import GenerateRequest, RequestRejected, count_tokens, work_of
 from torchtitan_rl_ft.serving.sampling.generation import Generation, Responder
 from torchtitan_rl_ft.serving.sampling.progress import CallerView, Progress
 from torchtitan_rl_ft.serving.sampling.sampler import Sampler
@@ -27,7 +27,8 @@ CACHED_GENERATIONS = 256
 """The most finished generations that are kept for callers that repeat their request."""
 
 CACHED_TOKENS = 2_000_000
-"""The most output tokens that the kept generations may have in total."""
+"""The most output tokens that the kept generations may have in total. Records count as the
+tokens that `work_of` gives."""
 
 
 LARGE_BODY_BYTES = 4 << 20
@@ -119,7 +120,8 @@ class GenerateRoute:
         if generation.task.cancelled():
             for draft in generation.progress.drafts:
                 draft.cut(0)
-        tokens = count_tokens(generation.progress.drafts)
+        drafts = generation.progress.drafts
+        tokens = count_tokens(drafts) + sum(work_of(draft.records) for draft in drafts)
         self._finished.append((request_id, generation, tokens))
         self._cached_tokens += tokens
         while len(self._finished) > CACHED_GENERATIONS or self._cached_tokens > CACHED_TOKENS:

@@ -50,6 +50,7 @@ from torchtitan_rl_ft.serving.sampling.continuation import (
     can_continue,
     cut_at_end,
     finish_if_complete,
+    first_recorded_input,
     request_body,
 )
 from torchtitan_rl_ft.serving.sampling.dispatch import Dispatcher
@@ -345,6 +346,11 @@ class Router:
         if request.trace:
             for leg in legs:
                 leg.times = LegTimes(self._clock())
+        if kinds := request.record_kinds():
+            first = first_recorded_input(request, work.drafts, indices)
+            for leg in legs:
+                inputs = len(request.input_ids) + len(leg.draft.output_ids)
+                leg.kinds, leg.recorded_inputs = kinds, 0 if first is None else inputs - first
         stop_of = work.stopper.for_engine if work.stopper else None
         images = work.images() if work.images else None
         if images:

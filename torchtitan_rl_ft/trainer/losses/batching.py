@@ -78,6 +78,7 @@ class MicroBatcher:
         plan = sorted(plans[rank], key=size, reverse=True)
         n_micro_batches = max(1, *map(len, plans))
         plan += [[]] * (n_micro_batches - len(plan))
+        batch.load_records(views[rank])
         return (pack(batch, branches, self.padded_length(size(branches))) for branches in plan)
 
     def padded_length(self, tokens: int) -> int:

@@ -6,6 +6,7 @@ the group take the same decision.
 
 from __future__ import annotations
 
+import functools
 import logging
 import secrets
 import time
@@ -239,7 +240,8 @@ class GroupLedger:
         self.link.ask(lambda: self.client.give_up(reason))
 
     def batch(self, ref: BatchRef) -> SealedBatch | None:
-        """Download a batch on rank 0, and broadcast it to all ranks.
+        """Download a batch on rank 0, and broadcast it to all ranks. Each rank downloads the
+        records of its own samples when it needs them.
 
         Returns None if the run has gone on without this group, and the journal has freed the batch.
         """
@@ -252,7 +254,8 @@ class GroupLedger:
                     raise
                 return None
 
-        return self.link.ask_large(request)
+        batch = self.link.ask_large(request)
+        return batch and batch.reading_records(functools.partial(self.client.records, ref.batch_id))
 
     def report(self, record: CommitRecord, metrics: dict[str, float]) -> CommitAnswer | None:
         """Report a commit, and return the ledger's answer, or None if the ledger is unreachable."""
