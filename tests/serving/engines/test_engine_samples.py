@@ -97,6 +97,15 @@ def test_an_abort_in_the_queue_repeats_the_last_token() -> None:
     assert two.draft.logprobs == [0.0, -0.5, -1.0]
 
 
+def test_an_abort_in_the_queue_may_repeat_only_the_last_log_prob() -> None:
+    one = leg()
+    one.take(message([5]))
+    both = message([6, 7], 1, finish_reason=ABORT)
+    both["meta_info"]["output_token_logprobs"] += both["meta_info"]["output_token_logprobs"][-1:]
+    assert one.take({**both, "output_ids": [6, 7, 7]}) == 2
+    assert (one.draft.output_ids, one.draft.logprobs) == ([5, 6, 7], [0.0, -0.5, -1.0])
+
+
 def test_a_sample_without_tokens_has_the_version_that_gave_it() -> None:
     one = leg(version=3)
     end = message([], weight_version="3", weight_versions=spans(("3", 0)), finish_reason=LENGTH)

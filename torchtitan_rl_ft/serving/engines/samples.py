@@ -172,8 +172,8 @@ class Leg:
 
     def _new_tokens(self, message: dict[str, Any], aborted: bool) -> tuple[int, bytes, bytes]:
         """The number of new tokens, their ids and their log-probs. A message holds either the new
-        tokens or all of the leg. After an abort in SGLang's queue, it holds all log-probs and
-        repeats a token."""
+        tokens or all of the leg. After an abort in SGLang's queue, it repeats the last token,
+        with that token's log-prob or, in earlier releases of SGLang, with all of them."""
         meta = message["meta_info"]
         held, total = self.tokens, int(meta["completion_tokens"])
         new = total - held
@@ -182,7 +182,9 @@ class Leg:
             raise AnswerInvalid(
                 f"{self.engine}: tokens {held} to {total} have {len(triples)} log-probs"
             )
-        if len(triples) > new:
+        if aborted and len(triples) == new + 1 > 1 and triples[-1] == triples[-2]:
+            triples = triples[:new]
+        elif len(triples) > new:
             triples = triples[len(triples) - new :]
         logprobs, ids = [triple[0] for triple in triples], [triple[1] for triple in triples]
         if not (
