@@ -15,6 +15,8 @@ from torchtitan_rl_ft.config.derived.retention import limited_by_disk
 from torchtitan_rl_ft.config.derived.start_state import CHECKPOINT_MARKER
 from torchtitan_rl_ft.config.derived.windows import groups_per_batch
 from torchtitan_rl_ft.config.loading.automatic import on_gpus
+from torchtitan_rl_ft.config.planning import record_memory
+from torchtitan_rl_ft.config.planning.concurrency import training_groups
 from torchtitan_rl_ft.config.planning.job_plan import JobPlan
 from torchtitan_rl_ft.config.planning.shared_memory import VERSIONS_HELD, published_dtype
 from torchtitan_rl_ft.config.resolve import Resolved
@@ -62,6 +64,10 @@ def disk_uses(job: Resolved, model: ModelSize) -> Iterator[DiskUse]:
     if model.adapter:
         yield DiskUse("adapters", run.adapters, (VERSIONS_HELD + 1) * 4 * model.adapter)
     yield DiskUse("batches", run.journal, _batch_bytes(job, saves))
+    if group := record_memory.group_bytes(job, model):
+        # A group has them twice for a moment: in the file of its partial samples, and in its own.
+        groups = _kept_groups(job, saves) + training_groups(job)
+        yield DiskUse("token records", run.journal, groups * group)
     yield DiskUse("responses", run.responses, _response_bytes(job, bool(model.image_bytes)))
 
 
@@ -145,13 +151,17 @@ def _response_bytes(job: Resolved, has_images: bool) -> int:
     return int(min(limit, texts + thumbnails))
 
 
-def _batch_bytes(job: Resolved, saves: bool) -> int:
-    """The journal keeps the batches since the oldest checkpoint. Here every sample is of the
-    greatest length."""
-    rl, rollout, steps = job.sections.rl, job.sections.rollout, job.get("training.steps")
+def _kept_groups(job: Resolved, saves: bool) -> int:
+    """The journal keeps the batches since the oldest checkpoint."""
+    rl, steps = job.sections.rl, job.get("training.steps")
     kept = saves * job.get("checkpoint.keep_latest_k") * job.get("checkpoint.interval")
     batches = min(steps, (kept or steps) + 2 + rl.max_policy_age)
-    groups = groups_per_batch(rl, job.sections.fault_tolerance)
+    return batches * groups_per_batch(rl, job.sections.fault_tolerance)
+
+
+def _batch_bytes(job: Resolved, saves: bool) -> int:
+    """Here every sample is of the greatest length."""
+    rl, rollout = job.sections.rl, job.sections.rollout
     tokens = rollout.max_prompt_tokens + rollout.max_response_tokens
     token_bytes = BATCH_BYTES_PER_TOKEN + 4 * bool(rl.teacher)
-    return batches * groups * rl.samples_per_prompt * tokens * token_bytes
+    return _kept_groups(job, saves) * rl.samples_per_prompt * tokens * token_bytes

@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from torchtitan_rl_ft.base.host.gpus import Gpu
 from torchtitan_rl_ft.config.derived.frozen_models import frozen_preview
 from torchtitan_rl_ft.config.derived.groups import takes_versions
-from torchtitan_rl_ft.config.planning import engine_memory, memory, warm_memory
+from torchtitan_rl_ft.config.planning import engine_memory, memory, record_memory, warm_memory
 from torchtitan_rl_ft.config.planning.host_copies import CopyUses
 from torchtitan_rl_ft.config.planning.job_plan import Host, JobPlan, RoleSet
 from torchtitan_rl_ft.config.planning.memory import Memory
@@ -83,6 +83,8 @@ def loads(
         if model and host.head:
             own.append(Load("other roles", OTHER_ROLES, 0 if plan.on_cluster else shared))
         ranks = sum(load.devices for load in own if load.name in plan.trainers.names)
+        if model:
+            own += _token_records(job, model, host, ranks)
         if model and ranks:
             own += _optional_copies(job, ranks * memory.state_copy(job, model), host, own)
         # After the copies, which must not give way to them.
@@ -90,6 +92,14 @@ def loads(
             note = "the rows above include their CUDA contexts"
             own.append(Load("warm replacements", Memory(host={"processes": waiting}), note=note))
         yield host, own
+
+
+def _token_records(job: Resolved, model: ModelSize, host: Host, ranks: int) -> list[Load]:
+    """What serving, rollout and this host's trainer `ranks` hold of them, if the job needs any."""
+    nbytes = ranks * record_memory.rank_bytes(job, model)
+    if host.head:
+        nbytes += record_memory.head_bytes(job, model)
+    return [Load("token records", Memory(host={"records": nbytes}))] if nbytes else []
 
 
 def _optional_copies(job: Resolved, nbytes: int, host: Host, others: list[Load]) -> list[Load]:
