@@ -15,9 +15,9 @@ import psutil
 from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.journal.samples import Sample
 from torchtitan_rl_ft.rollout.environment_episode import EnvironmentEpisode
+from torchtitan_rl_ft.rollout.episode import Codec  # the baseline defines it in another module
 from torchtitan_rl_ft.rollout.judging import open_environment
 from torchtitan_rl_ft.rollout.partials import PartialGroup
-from torchtitan_rl_ft.task.chat.codec import Codec
 from torchtitan_rl_ft.task.plugins.protocols import PluginContext, Prompt
 
 
