@@ -41,7 +41,7 @@ def test_every_key_is_listed_with_the_default_that_a_job_gets(tmp_path, monkeypa
     for key in load_schema().all_keys():
         section = page.partition(f"### [{key.section}]")[2].partition("\n#")[0]
         if not key.is_listed:
-            is_shared = key.name in ("mode", "name", "lenient")  # another section lists its own
+            is_shared = key.name in ("mode", "name")  # another section lists its own
             assert f"`{key.name}`" not in (section if is_shared else page)
             continue
         [default] = re.findall(rf"^\| `{key.name}`.*? \| (?:`(.*?)`)?", section, re.M)

@@ -70,12 +70,12 @@ def test_a_task_that_a_new_run_would_refuse_gets_warnings(opened, tmp_path):
     assert "but not 'context'" in source.warnings[0] and "shows the" in source.warnings[1]
 
 
-@pytest.mark.parametrize("key", ["data.lenient", "data.guess_text"])
+@pytest.mark.parametrize("key", ["data.lenient", "data.guess_text", "environment.lenient"])
 def test_only_a_stored_run_may_guess(tmp_path, key):
     def is_refused(folder):
         data = file(tmp_path, "a", *TOPICS)
         job = resolve([f"--job.dump_folder={folder}", f"--data.path={data}", f"--{key}"])
-        return any(key in problem for problem in check(job).problems)
+        return any(key in text and "only a stored run" in text for text in check(job).problems)
 
     assert is_refused(tmp_path / "new")
     assert not is_refused(unpack(tmp_path, SIXTH))

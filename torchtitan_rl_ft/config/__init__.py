@@ -4,6 +4,7 @@ sections/    this package's keys, each with its type, range, default, markers an
 markers.py   the properties that a key can declare
 schema/      all keys: those of sections/, TorchTitan's and other packages'
 loading/     the command line, TOML files, conditional defaults and automatic values
+policies.py  the rules for data and agents that a stored run may replace
 origins.py   where a value comes from
 resolve.py   command line, file, registry function and defaults, merged into a `Resolved`
 reproducible.py  whether faults may change the job's result, and what acts on that

@@ -204,6 +204,10 @@ class Unlisted(Marker):
     """Users have no reason to set the key, so the help and the reference leave it out."""
 
 
+class OnlyStored(Unlisted):
+    """`job/upgrade/` sets the key for a stored run that began so. A new run cannot have it."""
+
+
 @dataclass(frozen=True, eq=False)
 class OnlyDefault(Unlisted):
     """One of TorchTitan's keys that cannot act in these jobs. Any other value is an error."""

@@ -22,7 +22,6 @@ import msgspec
 from torchtitan_rl_ft.base.concurrency import fairness
 from torchtitan_rl_ft.base.liveness import clock
 from torchtitan_rl_ft.config.derived.set_rewards import ENVIRONMENT, reward_key
-from torchtitan_rl_ft.config.sections.environment import LOWEST
 from torchtitan_rl_ft.journal.drop_kinds import TOO_LONG
 from torchtitan_rl_ft.journal.episode_turns import TurnRow
 from torchtitan_rl_ft.journal.samples import Sample, encode
@@ -574,8 +573,8 @@ class EnvironmentEpisode(Episode):
             self.penalty = section.penalty(timed_out=end.outcome == "timeout")
         elif end.error and end.outcome in LIMITS:  # the agent has raised at its limit
             self.penalty = section.error_reward
-            if self.penalty is None and section.lenient:
-                self.penalty = LOWEST
+            if self.penalty is None:
+                self.penalty = section.policy.limit_reward
         if end.error or end.outcome not in ("done", *LIMITS):
             self.fixed_reward, self.failure = math.nan, end.error
         self.over = True

@@ -395,7 +395,7 @@ def test_an_agent_that_cancels_scores_unless_the_job_was_slow(load, monkeypatch,
     [
         (Rules(ignore_parameters=["presence_penalty"]), 512),
         (Rules(ignore_parameters=["presence_penalty", "max_tokens"]), 0),
-        (Rules(lenient=True), 0),
+        (Rules(reads_parameters=False), 0),
     ],
 )
 def test_the_user_can_have_parameters_ignored(chatting, rules, max_tokens):
@@ -419,7 +419,7 @@ NO_THINKING = {"enable_thinking": False, "thinking": False}
             NO_THINKING | {"enable_thinking": True},
         ),
         ({"reasoning_effort": "none"}, Rules(ignore_parameters=["reasoning_effort"]), {}),
-        ({"reasoning_effort": "none"}, Rules(lenient=True), {}),
+        ({"reasoning_effort": "none"}, Rules(reads_parameters=False), {}),
     ],
 )
 def test_the_defaults_of_the_agents_sdk_act_as_on_a_server(chatting, sent, rules, arguments):

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field, replace
 from typing import Annotated, Any, Literal
 
 from torchtitan_rl_ft.base.limits import MAX_ROW_BYTES
+from torchtitan_rl_ft.base.run_format import from_upgrade
 from torchtitan_rl_ft.config.markers import (
     DATA_PATH,
     FOR_EVALUATION,
@@ -18,12 +19,13 @@ from torchtitan_rl_ft.config.markers import (
     SHAPES_REWARD,
     SHAPES_SAMPLES,
     SHAPES_SCORES,
-    Unlisted,
+    OnlyStored,
     Unused,
     every_key,
     unless,
     when,
 )
+from torchtitan_rl_ft.config.policies import DataPolicy
 from torchtitan_rl_ft.config.ranges import BELOW_ONE, Range
 
 _ROW_SIZES = Range(lambda x: 0 < x <= 1 << 30, "be from 1 byte to 1 GiB", "[1, 2^30]")
@@ -323,16 +325,14 @@ class DataSection:
     encoding: Annotated[str, SHAPES_LEARNING] = ""
     """Encoding of all the job's text files, such as "cp1252", "gbk" or "utf-16". Empty: UTF-8."""
 
-    guess_text: Annotated[bool, SHAPES_LEARNING, Unlisted()] = False
+    guess_text: Annotated[bool, SHAPES_LEARNING, OnlyStored()] = False
     """Guess the encoding and compression of text files, and drop a CSV file's rows of totals. This
     can garble text. Only a stored run that began so has it."""
 
-    lenient: Annotated[bool, SHAPES_LEARNING, Unlisted()] = False
-    """Read globs that mix splits and folders that lack files, skip rows that the chat template
-    refuses, train on an evaluation question that has another answer, guess the columns, and only
-    warn of an incomplete task. Only a stored run that began so has it."""
+    lenient: Annotated[bool, SHAPES_LEARNING, OnlyStored()] = False
+    """Selects another `policy`. Only a stored run that began so has it."""
 
-    hold_out_by_row: Annotated[bool, SHAPES_LEARNING, Unlisted()] = False
+    hold_out_by_row: Annotated[bool, SHAPES_LEARNING, OnlyStored()] = False
     """With a factory or an agent, choose the evaluation prompts by all columns of their rows.
     Only a stored run that began so has it."""
 
@@ -352,6 +352,10 @@ class DataSection:
 
     max_image_pixels: Annotated[int, _IMAGE_AREAS, SHAPES_SAMPLES, SHAPES_SCORES] = 1_048_576
     """Larger images are scaled down to this area (width times height), which saves tokens."""
+
+    @property
+    def policy(self) -> DataPolicy:
+        return from_upgrade("lenient_data:POLICY") if self.lenient else DataPolicy()
 
     @property
     def has_rows(self) -> bool:

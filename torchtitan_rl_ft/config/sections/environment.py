@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field, replace
 from typing import Annotated, Any, Final, Literal
 
+from torchtitan_rl_ft.base.run_format import from_upgrade
 from torchtitan_rl_ft.config.derived.plugin_spec import reward_specs, split_library
 from torchtitan_rl_ft.config.markers import (
     MUTABLE,
@@ -16,7 +17,9 @@ from torchtitan_rl_ft.config.markers import (
     SHAPES_REWARD,
     SHAPES_SAMPLES,
     SHAPES_SCORES,
+    OnlyStored,
 )
+from torchtitan_rl_ft.config.policies import AgentPolicy
 from torchtitan_rl_ft.config.ranges import NonNegativeInt, PositiveFloat, PositiveInt
 from torchtitan_rl_ft.config.sections.data import CODE_KEYS, ENVIRONMENT_KEYS, TrainSet
 
@@ -107,10 +110,12 @@ class EnvironmentSection:
     """Parameters of an agent's requests that the job treats as if they were not sent. It refuses
     any other that it cannot honor."""
 
-    lenient: Annotated[bool, SHAPES_SAMPLES] = False
-    """Keep an agent's thinking, escape and cut all its messages, ignore max_tokens and unknown
-    parameters, end its episode when a conversation is full, and give "lowest" if it then fails. A
-    stored run that began so keeps it."""
+    lenient: Annotated[bool, SHAPES_SAMPLES, OnlyStored()] = False
+    """Selects another `policy`. Only a stored run that began so has it."""
+
+    @property
+    def policy(self) -> AgentPolicy:
+        return from_upgrade("lenient_agents:POLICY") if self.lenient else AgentPolicy()
 
     def of_set(self, table: TrainSet) -> EnvironmentSection:
         """This section with the keys of one training set in place of its own."""
@@ -158,7 +163,7 @@ class EnvironmentSection:
     @property
     def serves_requests(self) -> bool:
         """Whether an agent's requests get the tokens and the errors that a server would give."""
-        return self.has_endpoint and not self.lenient
+        return self.has_endpoint and self.policy.serves
 
     @property
     def ignored_patterns(self) -> list[str]:

@@ -22,8 +22,8 @@ These readers serve stored runs for as long as they last:
 
     math_problems.py     the source of the first math recipes
     text_files.py        `data.guess_text` (with csv_header.py)
-    shared_questions.py  the training rows of `data.lenient`
-    guessed_columns.py   the columns of `data.lenient`
+    lenient_data.py      `data.lenient` (with guessed_columns.py and shared_questions.py)
+    lenient_agents.py    `environment.lenient`
     json_source.py       `rl.data_source_as_json`
     kept_imports.py      three moved modules, which the user's code may import
 

@@ -13,10 +13,30 @@ import numpy as np
 
 from torchtitan_rl_ft.task.data.dataset import Dataset
 from torchtitan_rl_ft.task.data.holding_out import rows_digest
+from torchtitan_rl_ft.task.data.overlap import rows_that_ask
 from torchtitan_rl_ft.task.data.scan import NO_ANSWER_HASH
 
 MAX_WORDINGS = 8
 """A question in more different prompts than this, such as "Solve it.", is not itself the task."""
+
+
+def rows_and_warnings(
+    train: Dataset,
+    rows: np.ndarray,
+    asked: Sequence[tuple[Dataset, np.ndarray]],
+    whole_rows: bool,
+    cursor: Any,
+) -> tuple[np.ndarray, list[str]]:
+    """Return `training_rows`, and a warning if a new run would leave out more of them."""
+    rows = training_rows(train, rows, asked, whole_rows, cursor)
+    found = (rows_that_ask(train, rows, *each, "conversation", False) for each in asked)
+    count = 0 if whole_rows else len(set().union(*found))
+    if not count:
+        return rows, []
+    return rows, [
+        f"{train.name}: this run keeps its {count:,} training rows that ask an evaluation "
+        "question; only a new run leaves them out"
+    ]
 
 
 def training_rows(

@@ -10,7 +10,6 @@ from typing import Any, NamedTuple
 import numpy as np
 import xxhash
 
-from torchtitan_rl_ft.base.run_format import from_upgrade
 from torchtitan_rl_ft.config.sections.data import ALL_PROMPTS, held_out_count
 from torchtitan_rl_ft.task.data import pass_rates
 from torchtitan_rl_ft.task.data.dataset import Dataset
@@ -169,7 +168,7 @@ class HoldOut:
             )
         rows = self._without_questions(rows, Questions([]) if self.copies else questions, state)
         self.asking_rows = len(others) - len(rows)
-        decides = self._config.same_question == "auto" and not self._config.lenient
+        decides = self._config.same_question == "auto" and not self._config.policy.training_rows
         if not len(rows) or (2 * len(rows) < len(others) and decides):
             raise DataError(self._few_rows_left(len(rows), questions))
         if self.asking_rows:
@@ -211,16 +210,10 @@ class HoldOut:
             if is_others and each.data.fingerprint == train.fingerprint:
                 # The same rows and their copies, which another template may word otherwise.
                 keeps[np.isin(each.data.entries["prompt"], prompts)] = False
-        if self._config.lenient:
-            rows = from_upgrade("shared_questions:training_rows")(
-                train, np.flatnonzero(keeps), asked, whole_rows, state
-            )
-            found = (rows_that_ask(train, rows, *each, "conversation", False) for each in asked)
-            if count := 0 if whole_rows else len(set().union(*found)):
-                self.warnings.append(
-                    f"{train.name}: this run keeps its {count:,} training rows that ask an "
-                    "evaluation question; only a new run leaves them out"
-                )
+        own_rule = self._config.policy.training_rows
+        if own_rule:
+            rows, warnings = own_rule(train, np.flatnonzero(keeps), asked, whole_rows, state)
+            self.warnings += warnings
             return rows
         rule = self._config.same_question
         for each in asked:

@@ -239,7 +239,7 @@ class ImageColumns:
             return message
         media = {key: message[key] for key in _MESSAGE_MEDIA if message.get(key)}
         for key in [key for key in media if self._stays_text(_items(media[key]), key, row)]:
-            if not self._options.guess_columns:
+            if self._options.policy.checks_task:
                 raise BadRow(
                     f"this model takes only text, so it would not see a message's '{key}'; set "
                     'data.images = "none" to train without them'

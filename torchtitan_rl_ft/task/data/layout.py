@@ -239,10 +239,11 @@ def _with_reply(layout: Layout, name: str, sample: list[Row], options: ReadOptio
     """Decide whether the reply that ends the messages is the answer. Raises DataError if that is a
     choice."""
     answer, replies = layout.answer, _last_replies(layout, sample)
-    names_prompt = bool(answer) and answer == layout.prompt and not options.guess_columns
+    compares = options.policy.compares_replies
+    names_prompt = bool(answer) and answer == layout.prompt and compares
     if names_prompt or not (answer or options.answer_key):
         return replace(layout, answer="", answer_in_last_turn=True) if any(replies) else layout
-    if options.answer_key or options.guess_columns or is_sure_answer(answer):
+    if options.answer_key or not compares or is_sure_answer(answer):
         return layout
     for row, reply in replies:
         value = lookup(row, answer)
@@ -288,7 +289,7 @@ def _prompt_layout(columns: Columns, sample: list[Row], options: ReadOptions) ->
     if options.prompt_key:
         return Layout(_chosen(columns, options.prompt_key, "data.prompt_key"))
     answers = columns.among(columns_of(options.answer_key))
-    if not options.guess_columns:  # messages that end in a reply hold both prompt and answer
+    if options.policy.compares_replies:  # messages that end in a reply hold both prompt and answer
         answers = [c for c in answers if not any(_last_replies(Layout(c), sample))]
     taken = (*answers, *options.ignore_columns)
     names = PROMPT_COLUMNS + (CODE_PROMPTS if options.with_tests and not options.whole_rows else ())

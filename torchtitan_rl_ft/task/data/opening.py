@@ -164,7 +164,7 @@ def _open(
         ignore_columns=tuple(data.ignore_columns),
         encoding=data.encoding,
         guess_text=data.guess_text,
-        guess_columns=data.lenient,
+        policy=data.policy,
         skip_bad_rows=data.skip_bad_rows,
         whole_rows=whole_rows,
         listed=len(paths_of(data.path)) > 1,
@@ -186,7 +186,7 @@ def _open(
         if images.folder and not os.path.isdir(images.folder):
             raise DataNotFound(f"data.image_folder: there is no folder {images.folder}; correct it")
         pinned = commits if kept is None else kept.commits
-        doubt = logger.info if data.lenient else refuse
+        doubt = refuse if data.policy.checks_files else logger.info
         located = locate_all(paths, split, data.subset, pinned, doubt)
         found = Dataset(located, open_store(located.name, located.files, options, among), request)
         if kept is not None and found.fingerprint != kept.fingerprint:

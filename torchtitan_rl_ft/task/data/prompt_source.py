@@ -268,7 +268,7 @@ class DatasetSource:
             for data in each.opened.datasets
             for text in each.renderer.unused_columns(data)
         ]
-        if found and not self._config.lenient:
+        if found and self._config.policy.checks_task:
             raise ConfigError(found)
 
     def save_images(self, run: RunFolder) -> None:

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from torchtitan_rl_ft.config.errors import listed
+from torchtitan_rl_ft.config.policies import DataPolicy
 from torchtitan_rl_ft.task.plugins.typed_json import Tag
 
 
@@ -70,8 +71,7 @@ class ReadOptions:
     """A run has trained on this data, and must go on with the header that it has taken."""
 
     guess_text: bool = field(default=False, repr=False)
-    guess_columns: bool = field(default=False, repr=False)
-    """`data.lenient`."""
+    policy: DataPolicy = field(default=DataPolicy(), repr=False)
 
     def too_large(self) -> BadRow:
         return BadRow(

@@ -183,7 +183,7 @@ class Renderer:
         template refuses the row, or if the text would lack one of its messages.
         """
         if text := self._rendered.text_of(example.prompt):
-            if (system := self._lost_system(example, text)) and not self._config.lenient:
+            if (system := self._lost_system(example, text)) and self._config.policy.checks_task:
                 raise ConfigError(
                     f"{example.origin}: the prompt is already a rendered chat, so {system} does "
                     "not apply; remove that, or store the prompt as messages"
@@ -203,13 +203,15 @@ class Renderer:
             text = self.chat.try_render(messages, self._config.chat_template_kwargs)
             if text is None:
                 raise ConfigError(f"{example.origin}: {e}") from e
-            if not self._config.lenient:
+            if self._config.policy.checks_task:
                 names = ", ".join(map(repr, example.arguments))
                 raise ConfigError(f"{example.origin}: with the row's {names}, {e}") from e
             if self._refusals.first(str(e)):
                 logger.warning("%s: %s", example.origin, _without_arguments(example, e))
             return text
-        if not self._config.lenient and (roles := self._dropped_roles(example, messages, text)):
+        if self._config.policy.checks_task and (
+            roles := self._dropped_roles(example, messages, text)
+        ):
             raise ConfigError(
                 f"{example.origin}: the model's chat template does not use {roles[0]} messages"
             )

@@ -14,7 +14,6 @@ import numpy as np
 import xxhash
 
 from torchtitan_rl_ft.base.limits import MAX_COLUMNS
-from torchtitan_rl_ft.base.run_format import from_upgrade
 from torchtitan_rl_ft.models.images.marks import marks_in
 from torchtitan_rl_ft.task.data.code_tests import check_tests
 from torchtitan_rl_ft.task.data.columns import Row, fold
@@ -108,7 +107,7 @@ def _scan_all(
     name: str, files: list[DataFile], options: ReadOptions, out: IO[bytes], image_files: ImageFiles
 ) -> DataSummary:
     images = ImageColumns(image_files, options)
-    kind = from_upgrade("guessed_columns:Guesser") if options.guess_columns else LayoutFinder
+    kind = options.policy.layout_finder or LayoutFinder
     source, parts = _Source(files, options, images), kind.parts(len(files))
     scans: list[_Scan] = []
     digest, is_readable = xxhash.xxh3_128(), False

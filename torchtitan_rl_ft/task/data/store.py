@@ -94,7 +94,7 @@ def _uncached(
 
 def _cached(name: str, files: list[DataFile], options: ReadOptions, key: bytes) -> RowStore:
     named = [(f.name, f.path.absolute()) for f in files]
-    hidden = options.images, options.guess_text, options.guess_columns, options.with_tests
+    hidden = options.images, options.guess_text, options.policy, options.with_tests
     hidden += (options.has_begun and options.whole_rows,)
     path = cache_path((name, named, options, *hidden), ".rows")
 

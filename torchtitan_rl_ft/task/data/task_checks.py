@@ -31,9 +31,8 @@ class TaskChecks:
     """A built-in reward compares the response with the answer."""
 
     def run(self, train: Dataset, sets: dict[str, Dataset], alike: Sequence[Dataset]) -> list[str]:
-        """Return the warnings. Raises ConfigError, except for a run with `data.lenient`,
-        which has begun with this task and so gets warnings instead. `alike` has the data of all
-        sets of the mixture with this prompt template."""
+        """Return the warnings. Raises ConfigError, unless the data's policy makes every problem a
+        warning. `alike` has the data of all sets of the mixture with this prompt template."""
         datasets = list(dict.fromkeys([train, *sets.values()]))
         found = [(text, True) for text in self._unknown_fields(train, alike)]
         media: list[str] = []
@@ -48,7 +47,7 @@ class TaskChecks:
                 found += [] if self.whole_rows else label_problems(rows, self.compared)
         found += [(text, True) for text in media]
         refused = dict.fromkeys(text for text, is_certain in found if is_certain)
-        if refused and not self.config.lenient:
+        if refused and self.config.policy.checks_task:
             is_blind = media and not self.whole_rows and is_text_model(self.model)
             raise ConfigError(refused) from (ModelCannotSee(media[0]) if is_blind else None)
         return [text for text, _ in found]

@@ -147,7 +147,7 @@ class TrainingSet:
         try:
             return self.prompt(dataset, index, epoch, eval_set)
         except ConfigError as e:
-            if not (self._config.skip_bad_rows or self._config.lenient):
+            if not (self._config.skip_bad_rows or self._config.policy.skips_refused_rows):
                 raise ConfigError(
                     f"{e}; set data.skip_bad_rows = true to leave such rows out. For a new run, "
                     "you can instead fix them, or set data.chat_template"

@@ -54,7 +54,7 @@ class Asides:
         name = str(body.get("model") or MODEL)
         if name in self.groups:
             return name
-        if name == MODEL or not self.groups or self._rules.lenient:
+        if name == MODEL or not self.groups or not self._rules.reads_parameters:
             return ""
         known = ", ".join(map(repr, [MODEL, *self.groups]))
         raise Refusal("model_not_found", f"there is no model {name!r}: name one of {known}", 404)

@@ -32,16 +32,17 @@ class Unsupported(Exception):
 
 @dataclass(frozen=True)
 class Rules:
-    """The keys of `[environment]` that say how an agent's requests are read."""
+    """How an agent's requests are read: keys of `[environment]`, and fields of its `policy`."""
 
     keep_thinking: bool = False
-    lenient: bool = False
     ignore_parameters: Sequence[str] = ()
+    serves: bool = True
+    reads_parameters: bool = True
 
     @property
     def appends(self) -> bool:
         """Whether the model sees its replies as it sampled them, whatever the agent sends back."""
-        return self.keep_thinking or self.lenient
+        return self.keep_thinking or not self.serves
 
 
 @dataclass(frozen=True)

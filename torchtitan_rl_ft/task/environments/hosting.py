@@ -196,7 +196,7 @@ class EnvironmentHost:
         answer = results.of_step(awaited(environment.step(message)))
         ask = None if answer["done"] else self._ask()
         answer |= {"ask": ask, "digest": self._mask.digest(answer["messages"])}
-        cuts_all = not ask or (environment.rules.lenient and not ask["opens"])
+        cuts_all = not ask or not (environment.rules.serves or ask["opens"])
         for each in answer["messages"]:
             if cuts_all or each["role"] == "tool":
                 each["content"] = results.shorten(each["content"], self._setup.max_chars)

@@ -137,7 +137,7 @@ class Request:
     def under(self, rules: Rules) -> Request:
         """Return the request without the parameters that `rules` ignore. Raises Refusal if another
         one cannot be honored."""
-        ignored = self.parameters if rules.lenient else rules.ignore_parameters
+        ignored = rules.ignore_parameters if rules.reads_parameters else self.parameters
         parameters = {name: v for name, v in self.parameters.items() if name not in ignored}
         for name, value in parameters.items():
             if not _is_honored(name, value):

@@ -30,6 +30,7 @@ from torchtitan_rl_ft.config.derived.model_folder import model_folder
 from torchtitan_rl_ft.config.derived.plugin_spec import PluginSpec
 from torchtitan_rl_ft.config.derived.set_rewards import job_reward_specs, spec_keys, with_own_keys
 from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.config.sections.environment import EnvironmentSection
 from torchtitan_rl_ft.task.environments import handover
 from torchtitan_rl_ft.task.environments.asking import Ask, Cue, Rules
 from torchtitan_rl_ft.task.environments.gate import Gate
@@ -625,7 +626,7 @@ def _setup(resolved: Resolved) -> Setup:
         replay_ignore=config.ignored_patterns,
         timeout_s=config.timeout_s,
         cleanup_s=user_cleanup_s(resolved.sections.rollout.cleanup_timeout),
-        rules=vars(Rules(config.keep_thinking, config.lenient, config.ignore_parameters)),
+        rules=vars(_rules_of(config)),
         frozen_groups=[g.name for g in resolved.sections.rollout.groups if not takes_versions(g)],
         rewards=[],
         reward_context={
@@ -633,4 +634,11 @@ def _setup(resolved: Resolved) -> Setup:
             "model_path": str(model_folder(resolved)),
             "args": {"num_rollout": resolved.get("training.steps")},
         },
+    )
+
+
+def _rules_of(config: EnvironmentSection) -> Rules:
+    policy = config.policy
+    return Rules(
+        config.keep_thinking, config.ignore_parameters, policy.serves, policy.reads_parameters
     )

@@ -167,7 +167,7 @@ class Inputs:
         resume, so it gets a warning where another job is refused."""
         job = self.resolved
         if not holds_run(job):
-            return job.sections.data.lenient
+            return job.sections.data.policy.has_begun
         return job.keeps(self.earlier, *keys) and not (self.dataset and self.dataset.begins_stage)
 
     @functools.cached_property

@@ -8,7 +8,9 @@ from collections.abc import Iterator
 from torchtitan_rl_ft.config.derived.converted_model import TEMPLATE_KEY, own_template
 from torchtitan_rl_ft.config.derived.start_state import holds_run
 from torchtitan_rl_ft.config.errors import ConfigError, listed
+from torchtitan_rl_ft.config.markers import OnlyStored
 from torchtitan_rl_ft.config.origins import Source
+from torchtitan_rl_ft.config.schema.keys import load_schema
 from torchtitan_rl_ft.config.sections.data import DataSection, TrainSet, columns_of, paths_of
 from torchtitan_rl_ft.job.preflight.findings import Finding, refusal
 from torchtitan_rl_ft.job.preflight.rules.evaluation import naming_problems
@@ -74,7 +76,7 @@ def data_section(job: CheckedJob) -> Iterator[Finding]:
             "rl.data_source",
             data.source_key,
         )
-    for key in ("data.lenient", "data.guess_text", "data.hold_out_by_row"):
+    for key in (key.path for key, _ in load_schema().markers(OnlyStored)):
         is_chosen = job.resolved.get(key) and job.resolved.origins[key].is_users
         if is_chosen and not holds_run(job.resolved):
             yield job.broken("only a stored run that began with this key has it; remove it", key)

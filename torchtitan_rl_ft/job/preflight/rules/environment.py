@@ -143,7 +143,7 @@ def _conflicts(job: CheckedJob) -> Iterator[Finding]:
 def _request_keys(job: CheckedJob) -> Iterator[Finding]:
     resolved = job.resolved
     if not any(each.has_endpoint for each in resolved.sections.environments.values()):
-        for key in ("keep_thinking", "ignore_parameters", "lenient"):
+        for key in ("keep_thinking", "ignore_parameters"):
             if resolved.get(path := f"environment.{key}") and resolved.given(path):
                 yield job.broken("this applies only to the requests of an agent; remove it", path)
 

@@ -83,7 +83,7 @@ def line_breaks(job: CheckedJob) -> Iterator[Finding]:
     templates = [("data.prompt_template", data.prompt_template)]
     templates += [("data.eval_sets", table.prompt_template) for table in data.eval_sets]
     templates += [("data.sets", table.prompt_template) for table in data.sets]
-    for key, text in () if data.lenient else templates:
+    for key, text in templates if data.policy.checks_task else ():
         if re.search(r"\\n(?![a-z])", text) and "\n" not in text:
             yield job.mistake(
                 r"the model would get \n as two characters; for a line break, use double quotes in "
