@@ -23,6 +23,7 @@ ROWS = {
     "the body of": ["MAX_BODY_BYTES"],
     "the headers of": ["MAX_HEADER_BYTES"],
     "the open requests": ["MAX_OPEN_REQUESTS"],
+    "a pause within": ["MAX_SILENCE_S"],
     "a request's prompt": ["MAX_PROMPT_TOKENS"],
     "a [worker's]": ["MAX_JOIN_REQUEST_BYTES"],
     "joined engines": ["MAX_JOINED_ENGINES"],

@@ -40,7 +40,8 @@ MAX_PROMPT_TOKENS = 2_000_000
 
 MAX_HEADER_BYTES = 64 * 1024
 MAX_OPEN_REQUESTS = 1024
-"""Both are for the endpoint of an episode."""
+MAX_SILENCE_S = 60
+"""These three are for the endpoint of an episode."""
 
 MAX_JOIN_REQUEST_BYTES = 1 * MIB
 MAX_JOINED_ENGINES = 1024

@@ -141,3 +141,20 @@ def play(base_url, api_key, messages):
     job = agent_job(tmp_path, source, environment__endpoint_address=address)
     assert (await job.batch()).arrays["rewards"].tolist() == [1, 1, 1]
     socket.create_server(("127.0.0.1", int(address.split(":")[1]))).close()
+
+
+async def test_a_stalled_body_loses_its_place_but_a_whole_request_waits_without_limit(monkeypatch):
+    monkeypatch.setattr(endpoint, "MAX_OPEN_REQUESTS", 2)
+    async with episodes(1) as (opened, one):
+        key = f"x-api-key: {one.api_key}"
+        whole = await send(opened, key)
+        exchange = await asyncio.to_thread(one.exchanges.next, Mask())
+        assert exchange.attempt.connection.gettimeout() is None
+        monkeypatch.setattr(endpoint, "MAX_SILENCE_S", 0.05)
+        status, body = await answer_of(await send(opened, key, length=100))
+        assert (status, body["error"]["code"]) == (408, "request_timeout")
+        assert one.places.acquire(blocking=False)
+        one.exchanges.answer(exchange, Answer({"content": "Late."}, "stop", "id"))
+        assert (await answer_of(whole))[0] == 200
+        one.exchanges.client_ended()
+        assert one.exchanges.next(Mask()) is None  # raises if the episode has failed

@@ -21,6 +21,7 @@ from torchtitan_rl_ft.base.limits import (
     MAX_BODY_BYTES,
     MAX_HEADER_BYTES,
     MAX_OPEN_REQUESTS,
+    MAX_SILENCE_S,
     TOO_DEEP,
     is_too_deep,
 )
@@ -43,6 +44,9 @@ HOST = "127.0.0.1"
 CHAT, RESPONSES, MESSAGES = "/v1/chat/completions", "/v1/responses", "/v1/messages"
 COUNT = f"{MESSAGES}/count_tokens"
 WRONG_KEY = Refusal("invalid_api_key", "use the api_key of a running episode", 401)
+STALLED = Refusal(
+    "request_timeout", f"the body has paused for {MAX_SILENCE_S:g} s: send it again", 408
+)
 
 
 class _Format(NamedTuple):
@@ -106,9 +110,9 @@ class Endpoint:
         with contextlib.suppress(OSError):
             connection, start = _from_gate(connection) if self._has_gate else (connection, b"")
             with connection:
-                connection.settimeout(None)
+                connection.settimeout(MAX_SILENCE_S)
                 _Handler(connection, number, start, self)
-                connection.shutdown(socket.SHUT_RDWR)  # ends the thread that waits for a hang-up
+                connection.shutdown(socket.SHUT_RDWR)  # a fork of the agent may hold it too
 
 
 def _from_gate(line: socket.socket) -> tuple[socket.socket, bytes]:
@@ -139,6 +143,7 @@ class _Handler(BaseHTTPRequestHandler):
     """Answers the one request of a connection."""
 
     server: Any
+    wbufsize = -1  # the headers and the body of a short answer then leave in one write
 
     def __init__(self, connection: socket.socket, number: int, start: bytes, endpoint: Any) -> None:
         self._number, self._start = number, start
@@ -178,6 +183,8 @@ class _Handler(BaseHTTPRequestHandler):
                 )
                 raise Refusal("too_many_requests", reason)
             self._answer(self._read())
+        except TimeoutError:  # clients send such a request again, so the episode goes on
+            self._fail(STALLED)
         except Refusal as refusal:
             self.server.exchanges.refuse(refusal)
             self._fail(refusal)
@@ -223,6 +230,7 @@ class _Handler(BaseHTTPRequestHandler):
         if len(length) > 20 or int(length) > MAX_BODY_BYTES:
             raise Refusal("invalid_request", BODY_TOO_LARGE, 413)
         data = self.rfile.read(int(length))
+        self.connection.settimeout(None)
         if len(data) < int(length):
             raise ConnectionResetError
         return data
@@ -248,6 +256,7 @@ class _Handler(BaseHTTPRequestHandler):
         self.send_header("Content-Length", str(len(data)))
         self.end_headers()
         self.wfile.write(data)
+        self.wfile.flush()
 
 
 def _bypass_proxies(host: str) -> None:
