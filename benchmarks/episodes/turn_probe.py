@@ -47,7 +47,8 @@ async def measure(folder: Path) -> dict[str, float]:
             for n in range(resolved.sections.environment.workers)
         ]
         await asyncio.gather(*(episode.wants_reply() for episode in episodes))
-        before = time.thread_time(), time.process_time(), workers_s()
+        workers_before_s = workers_s()  # first, because it takes time itself
+        before = time.thread_time(), time.process_time(), workers_before_s
         await asyncio.gather(*(play(e, random.Random(n)) for n, e in enumerate(episodes)))
         after = time.thread_time(), time.process_time(), workers_s()
     if failed := [e.transcript for e in episodes if e.collected != 1]:

@@ -41,6 +41,7 @@ from torchtitan_rl_ft.rollout.job_environment import JobEnvironment
 from torchtitan_rl_ft.rollout.observations import (
     Refusals,
     TooLong,
+    first_tokens,
     observe,
     reset_difference,
     step_difference,
@@ -399,7 +400,7 @@ class EnvironmentEpisode(Episode):
         )
         if not self.is_retrying:
             self._got_past_failure()
-        first = start = self._start(instance, messages, tools, instance.first_ask)
+        first = start = await self._start(instance, messages, tools, instance.first_ask)
         refusals, limit = Refusals(expected), self._config.rollout.max_prompt_tokens
         while self._state.serves and start.ask and len(start.prompt_ids) > limit:
             cue = refusals.add(start.ask, TooLong(len(start.prompt_ids), limit))
@@ -407,16 +408,18 @@ class EnvironmentEpisode(Episode):
             if not (step and step.ask):  # the agent has nothing shorter
                 return instance, first
             ask = replace(step.ask, opens=False, tools=[])
-            start = self._start(instance, step.messages, step.ask.tools, ask)
+            start = await self._start(instance, step.messages, step.ask.tools, ask)
         start.refused = refusals.keys
         return instance, start
 
-    def _start(
+    async def _start(
         self, instance: Instance, messages: list[Message], tools: list[Tool], ask: Ask | None
     ) -> EpisodeStart:
         """Return the first record of an episode that begins with these messages."""
-        arguments = ask.arguments if ask else {}
-        ids = self._environment.chat.open(self._prompt, messages, tools, arguments).prompt_ids
+        if ask:
+            ids = await first_tokens(self._state, messages, tools, ask)
+        else:
+            ids = self._environment.chat.open(self._prompt, messages, tools).prompt_ids
         return EpisodeStart(
             secrets.token_hex(8), messages, tools, ids, 0.0, ask, instance.hash_seed
         )

@@ -390,7 +390,7 @@ class EpisodeState:
         """A reply as the environment gets it."""
         if turn.sent is None:
             turn.sent = turn.message
-            if "reasoning_content" in turn.message:
+            if "reasoning_content" in turn.message and not self.serves:
                 turn.sent = turn.message | {"text": self.text(turn, opening_tag=True)}
         return turn.sent
 

@@ -14,11 +14,12 @@ import numpy as np
 from torchtitan_rl_ft.journal.samples import Column
 from torchtitan_rl_ft.journal.views import common_prefix
 from torchtitan_rl_ft.rollout.episode_state import EpisodeStart, EpisodeState, Observation, Turn
+from torchtitan_rl_ft.task.chat.dialogue import EMPTY_PROMPT
 from torchtitan_rl_ft.task.chat.quoting import clip
 from torchtitan_rl_ft.task.environments.asking import Ask, Cue
 from torchtitan_rl_ft.task.environments.masking import Mask
 from torchtitan_rl_ft.task.environments.pool import MAX_TOKEN_CHARS, Step
-from torchtitan_rl_ft.task.environments.protocol import Message
+from torchtitan_rl_ft.task.environments.protocol import Message, Tool
 
 MAX_FUTILE_REQUESTS = 32
 """An agent is not shortening its history if this many of its requests in a row are too long,
@@ -57,6 +58,18 @@ class Refusals:
             return None
         expected = next(iter(self._expected[len(self.keys) :]), "")
         return Cue(error.tokens, expected=expected, exceeded=error.limit)
+
+
+async def first_tokens(
+    state: EpisodeState, messages: list[Message], tools: list[Tool], ask: Ask
+) -> list[int]:
+    """Return the tokens of an agent's first request, which may be as long as any other. Raises
+    ValueError if the chat template refuses it."""
+    loop = asyncio.get_running_loop()
+    ids = await loop.run_in_executor(_renderer(), state.contexts.of, messages, tools, ask.arguments)
+    if not ids:
+        raise ValueError(EMPTY_PROMPT)
+    return list(ids)
 
 
 async def observe(state: EpisodeState, number: int, step: Step) -> Observation:

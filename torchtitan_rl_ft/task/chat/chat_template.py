@@ -32,6 +32,7 @@ from torchtitan_rl_ft.task.chat import run_date
 
 _CUT = "<<response continues here>>"
 _TYPED = "<<typed placeholder>>"
+_PLAIN_JSON = json.JSONEncoder(ensure_ascii=False)
 _DICT_ATTRIBUTES = frozenset(dir(dict))
 _HARMLESS = {
     *product([LoopContext], ["index", "index0", "first", "last"]),
@@ -250,6 +251,8 @@ def _to_json(
     sort_keys: bool = False,
 ) -> str:
     """Unlike Jinja's own filter, this neither sorts keys nor escapes HTML."""
+    if not (ensure_ascii or sort_keys) and indent is None and separators is None:
+        return _PLAIN_JSON.encode(value)
     return json.dumps(
         value, ensure_ascii=ensure_ascii, indent=indent, separators=separators, sort_keys=sort_keys
     )

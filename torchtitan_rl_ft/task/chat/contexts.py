@@ -10,7 +10,7 @@ from __future__ import annotations
 from array import array
 from typing import Any
 
-from torchtitan_rl_ft.task.chat.dialogue import ChatFormat
+from torchtitan_rl_ft.task.chat.dialogue import Cache, ChatFormat
 from torchtitan_rl_ft.task.data.messages import Messages
 from torchtitan_rl_ft.task.plugins.protocols import Prompt
 
@@ -21,7 +21,7 @@ class Contexts:
     def __init__(self, chat: ChatFormat, prompt: Prompt) -> None:
         self._chat, self._prompt = chat, prompt
         self._shortened: dict[str, str] = {}
-        self._protected: dict[tuple[str, str], str] = {}
+        self._cache: Cache = {}
         self._tokens: dict[str, array[int]] = {}
 
     def shorten(self, message: dict[str, Any]) -> dict[str, Any]:
@@ -35,9 +35,9 @@ class Contexts:
         return message if short == whole else message | {"content": short, "cut": True}
 
     def text(self, messages: Messages, tools: list[Any], arguments: dict[str, Any]) -> str:
-        """Render a request that has these template `arguments`. Raises ValueError if the template
-        refuses it."""
-        return self._chat.render(self._prompt, messages, tools, arguments, self._protected)
+        """Render a request that has these template `arguments`. The caller must not change the
+        messages afterwards. Raises ValueError if the template refuses them."""
+        return self._chat.render(self._prompt, messages, tools, arguments, self._cache)
 
     def encode(self, text: str) -> array[int]:
         """Tokenize a result of the method `text`."""
@@ -49,5 +49,7 @@ class Contexts:
         return ids
 
     def of(self, messages: Messages, tools: list[Any], arguments: dict[str, Any]) -> array[int]:
-        """Return the tokens of a request. Raises ValueError if the template refuses it."""
-        return self.encode(self.text(messages, tools, arguments))
+        """Return the tokens of a request, without keeping its messages. Raises ValueError if the
+        template refuses it."""
+        cache = dict(self._cache)
+        return self.encode(self._chat.render(self._prompt, messages, tools, arguments, cache))

@@ -42,8 +42,11 @@ from torchtitan_rl_ft.task.plugins.protocols import PluginContext, Prompt
 _CACHED = 64
 """How many `Style` objects, and how many `Dialogue` objects, a `ChatFormat` caches."""
 
-Protected = dict[tuple[str, str], str]
-"""The results of `Style.protect` for the contents of messages, by the style's key and the text."""
+EMPTY_PROMPT = "the prompt is empty; set data.path, or let the environment's reset return one"
+
+Cache = dict[tuple[str, str | int], Any]
+"""What rendering has derived from one episode's messages, which must not change afterwards. A key
+has the kind of the result, and the text or the id of the object that it was derived from."""
 
 
 class ChatFormat:
@@ -100,9 +103,7 @@ class ChatFormat:
         if dialogue is None:
             ids = self.quoter.encode(self.render(prompt, messages, tools, arguments, {}))
             if not ids:
-                raise ValueError(
-                    "the prompt is empty; set data.path, or let the environment's reset return one"
-                )
+                raise ValueError(EMPTY_PROMPT)
             dialogue = self._dialogue(prompt, messages, tools, arguments, ids)
             self._recent.appendleft((key, dialogue))
         return dialogue
@@ -118,19 +119,19 @@ class ChatFormat:
         messages: Messages,
         tools: list[dict[str, Any]],
         arguments: Mapping[str, Any],
-        protected: Protected,
+        cache: Cache,
     ) -> str:
-        """Return the text that `quoter` encodes as the prompt with these messages. `protected` is
-        the caller's cache. Raises like `open`."""
-        messages = [_normalized(m) for m in messages]
-        own, style = self._inputs(prompt, tools, arguments)
+        """Return the text that `quoter` encodes as the prompt with these messages. Raises like
+        `open`."""
+        messages = [_cached(cache, "normalized", m, _normalized) for m in messages]
+        own, style = self._inputs(prompt, tools, arguments, cache)
         if tools or any("tool_calls" in m for m in messages):
             self._check_calls(style.template, bool(tools))
         if not self._renderer.is_opaque(prompt, own):
             if not messages:
                 return ""
             new_turn = self._is_new_turn(messages[-1], own)
-            return style.prompt(messages, list(map(_normalized, own)), new_turn, protected)
+            return style.prompt(messages, list(map(_normalized, own)), new_turn, cache)
         if messages == own and not tools:
             return prompt.text
         raise ValueError(
@@ -139,10 +140,14 @@ class ChatFormat:
         )
 
     def _inputs(
-        self, prompt: Prompt, tools: list[dict[str, Any]], arguments: Mapping[str, Any]
+        self,
+        prompt: Prompt,
+        tools: list[dict[str, Any]],
+        arguments: Mapping[str, Any],
+        cache: Cache,
     ) -> tuple[Messages, Style]:
         """Return the data's own messages, and the style of a dialogue with this prompt."""
-        own, usual = self._renderer.inputs(prompt)
+        own, usual = _cached(cache, "inputs", prompt, self._renderer.inputs)
         return own, self._style(json.dumps([{**usual, **arguments}, tools], default=str))
 
     def _is_new_turn(self, last: dict[str, Any], own: Messages) -> bool:
@@ -161,7 +166,7 @@ class ChatFormat:
         arguments: Mapping[str, Any],
         ids: Sequence[int],
     ) -> Dialogue:
-        own, style = self._inputs(prompt, tools, arguments)
+        own, style = self._inputs(prompt, tools, arguments, {})
         last = _normalized(messages[-1])
         continues = last["role"] == "assistant" and not self._is_new_turn(last, own)
         start = last["content"] if continues else None
@@ -257,20 +262,23 @@ class Style:
             return [self.protect(item, role) for item in value]
         return self.quoter.quote(self.escape(value, role)) if isinstance(value, str) else value
 
-    def prompt(self, messages: Messages, own: Messages, new_turn: bool, cache: Protected) -> str:
+    def prompt(self, messages: Messages, own: Messages, new_turn: bool, cache: Cache) -> str:
         """Render the `messages` that open a row as the text of its prompt.
 
         Text that the environment has added is escaped. The messages in `own`, which come from the
         data, keep their markup, as they would in a job without an environment. With `new_turn`, the
         reply does not continue a final assistant's message.
         """
+
+        def shown(message: dict[str, Any]) -> dict[str, Any]:
+            return message if message in own else self._added(message, own, cache)
+
         messages = [
-            self._added(m, own, cache) if self.distrusts(m) and m not in own else m
-            for m in messages
+            _cached(cache, self._key, m, shown) if self.distrusts(m) else m for m in messages
         ]
         return self.template.prompt(messages, new_turn=new_turn, served=self._served)
 
-    def _added(self, message: dict[str, Any], own: Messages, cache: Protected) -> dict[str, Any]:
+    def _added(self, message: dict[str, Any], own: Messages, cache: Cache) -> dict[str, Any]:
         """Escape a message that the environment has added or changed.
 
         If the message contains the text of one of the data's `own` messages, that part is left as
@@ -488,6 +496,15 @@ def _token_forms(codec: Codec, model_path: Path) -> list[TokenForm]:
         if codec.tokenizer.token_to_id(tokens.mark) is not None
         and (family == "deepseek_v3" or not form.startswith("deepseek"))
     ]
+
+
+def _cached[T, R](cache: Cache, kind: str, value: T, derive: Callable[[T], R]) -> R:
+    """Return `derive(value)`, which is computed once for this very object. Each request of an
+    episode repeats the objects of the one before."""
+    key = kind, id(value)
+    if key not in cache:
+        cache[key] = derive(value), value  # the id stays unique while the object lives
+    return cache[key][0]
 
 
 def _normalized(message: dict[str, Any]) -> dict[str, Any]:

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import math
+import os
+import select
 import socket
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Generator
 from dataclasses import dataclass, field
-from pathlib import Path
 
 from torchtitan_rl_ft.task.environments.masking import Mask
 from torchtitan_rl_ft.task.environments.openai_format import (
@@ -22,6 +24,9 @@ from torchtitan_rl_ft.task.environments.openai_format import (
 
 IDLE_S = 2.0
 """The longest wait for a busy agent to send the rest of its parallel requests."""
+
+BUSY_S = 0.0002
+"""The CPU time between two looks above which the agent counts as busy."""
 
 GAVE_UP_S = 10.0
 """A client that hangs up after this long without any answer has lost patience with the job."""
@@ -180,8 +185,7 @@ class Exchanges:
     ) -> Answer:
         """Waits for the answer. `begin` gets the exchange, unless this attempt repeats an earlier
         one. Raises Refusal, or ConnectionError if the client hangs up."""
-        threading.Thread(target=self._watch, args=(attempt,), daemon=True).start()
-        with self._changed:
+        with self._watching(attempt), self._changed:
             exchange = self._repeated(request, attempt)
             if exchange is None:
                 self._check_open()
@@ -215,10 +219,10 @@ class Exchanges:
         return [each for each in self.unanswered() if not each.cancelled]
 
     def _wait(
-        self, select: Callable[[], list[Exchange]], timeout_s: float | None = None
+        self, choose: Callable[[], list[Exchange]], timeout_s: float | None = None
     ) -> list[Exchange]:
-        self._changed.wait_for(lambda: self._is_finished() or select(), timeout_s)
-        return [] if self._client_ended else select()
+        self._changed.wait_for(lambda: self._is_finished() or choose(), timeout_s)
+        return [] if self._client_ended else choose()
 
     def _is_finished(self) -> bool:
         if self._refusal:
@@ -231,19 +235,64 @@ class Exchanges:
         if self._over:
             raise episode_over()
 
-    def _watch(self, attempt: Attempt) -> None:
-        with contextlib.suppress(OSError):
-            attempt.connection.recv(1, socket.MSG_PEEK)
-        with self._changed:
-            self._check_connection(attempt)
+    @contextlib.contextmanager
+    def _watching(self, attempt: Attempt) -> Generator[None]:
+        """Notice at once if the client hangs up. A refusal ends its attempt too."""
+
+        def check() -> None:
+            with self._changed:
+                self._check_connection(attempt)
+
+        try:
+            with _watcher().watching(attempt.connection, check):
+                yield
+        except Refusal:
+            with self._changed:
+                self._end_attempt(attempt)
+            raise
 
     def _check_connection(self, attempt: Attempt) -> None:
-        if attempt.hung_up or _is_connected(attempt.connection):
+        if not (attempt.hung_up or _is_connected(attempt.connection)):
+            self._end_attempt(attempt)
+
+    def _end_attempt(self, attempt: Attempt) -> None:
+        if attempt.hung_up:
             return
         now_s, attempt.hung_up = time.monotonic(), True
         expired = now_s - attempt.sent_s > attempt.timeout_s - 1  # the client's clock starts first
         attempt.timed_out = expired or now_s - max(attempt.sent_s, self._answered_s) > GAVE_UP_S
         self._changed.notify_all()
+
+
+class _Watcher:
+    """One thread that waits for all connections. Starting one for each request takes more time
+    than reading the request."""
+
+    def __init__(self) -> None:
+        self._epoll = select.epoll()
+        self._callbacks: dict[int, Callable[[], None]] = {}
+        threading.Thread(target=self._run, name="hang-ups", daemon=True).start()
+
+    @contextlib.contextmanager
+    def watching(self, connection: socket.socket, callback: Callable[[], None]) -> Generator[None]:
+        """Call `callback` when the connection becomes readable, and perhaps without a reason."""
+        descriptor = connection.fileno()
+        self._callbacks[descriptor] = callback
+        self._epoll.register(descriptor, select.EPOLLIN | select.EPOLLONESHOT)
+        try:
+            yield
+        finally:
+            self._epoll.unregister(descriptor)
+            del self._callbacks[descriptor]
+
+    def _run(self) -> None:
+        while True:
+            for descriptor, _ in self._epoll.poll():
+                self._callbacks.get(descriptor, lambda: None)()
+
+
+_watcher = functools.cache(_Watcher)
+os.register_at_fork(after_in_child=_watcher.cache_clear)
 
 
 def _is_connected(connection: socket.socket) -> bool:
@@ -258,17 +307,25 @@ def _wait_until_idle() -> None:
     most turns, and too short on a busy host."""
     deadline_s, quiet = time.monotonic() + IDLE_S, 0
     while quiet < 2 and time.monotonic() < deadline_s:
-        before_s = time.process_time() - time.thread_time()
+        before_s = _others_s()
         time.sleep(0.002)
         others = set(threading.enumerate()) - {threading.current_thread()}
-        runs = any(map(_is_running, others))
-        ran = time.process_time() - time.thread_time() - before_s > 0.0002
-        quiet = 0 if runs or ran else quiet + 1
+        is_busy = _others_s() - before_s > BUSY_S or any(map(_is_running, others))
+        quiet = 0 if is_busy or _others_s() - before_s > BUSY_S else quiet + 1
+
+
+def _others_s() -> float:
+    """The CPU time of all other threads."""
+    return time.process_time() - time.thread_time()
 
 
 def _is_running(thread: threading.Thread) -> bool:
-    try:
-        stat = Path(f"/proc/self/task/{thread.native_id}/stat").read_bytes()
+    try:  # a file object would take twice as long, and each turn reads several of these
+        descriptor = os.open(f"/proc/self/task/{thread.native_id}/stat", os.O_RDONLY)
+        try:
+            stat = os.read(descriptor, 128)
+        finally:
+            os.close(descriptor)
     except OSError:
         return thread.native_id is None  # it is starting
     return stat.rpartition(b") ")[2][:1] in (b"R", b"D")

@@ -194,7 +194,8 @@ class Request:
         count = 0
         for old, new in zip(mask(previous.prompt()), mask(self.prompt()), strict=False):
             # The order of a call's arguments counts too.
-            if old != new or repr(old.get("tool_calls")) != repr(new.get("tool_calls")):
+            calls = new.get("tool_calls")
+            if old != new or (calls and repr(calls) != repr(old["tool_calls"])):
                 break
             count += 1
         return count
@@ -238,7 +239,7 @@ def loads(text: str | bytes) -> Any:
     """Replaces half a surrogate pair, which the model can write as an escape in JSON."""
     if isinstance(text, bytes):
         text = text.decode(json.detect_encoding(text), "surrogatepass")
-    value = _LENIENT.decode(text.encode(errors="replace").decode())
+    value = _LENIENT.decode(text if text.isascii() else text.encode(errors="replace").decode())
     if "\\ud" in text or "\\uD" in text:
         return json.loads(_dumps(value).encode(errors="replace"))
     return value
