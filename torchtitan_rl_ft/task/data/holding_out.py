@@ -13,12 +13,10 @@ import xxhash
 from torchtitan_rl_ft.config.sections.data import ALL_PROMPTS, held_out_count
 from torchtitan_rl_ft.task.data import pass_rates
 from torchtitan_rl_ft.task.data.dataset import Dataset
-from torchtitan_rl_ft.task.data.messages import has_question
 from torchtitan_rl_ft.task.data.opening import OpenedSet
 from torchtitan_rl_ft.task.data.overlap import KEY as SAME_QUESTION
 from torchtitan_rl_ft.task.data.overlap import rows_that_ask
 from torchtitan_rl_ft.task.data.records import DataError
-from torchtitan_rl_ft.task.data.scan import prompt_hash
 from torchtitan_rl_ft.task.data.used_questions import Rows, UsedQuestions
 
 logger = logging.getLogger(__name__)
@@ -128,14 +126,9 @@ class HoldOut:
         It is that of the prompt, so that a job with and one without an environment hold out the
         same rows. Only if the prompts do not tell an environment's tasks apart is it the row's.
         """
-        stored = data.entries["prompt"]
-        if not self._whole_rows or self._config.hold_out_by_row:
+        stored, prompts = data.entries["prompt"], data.store.prompts
+        if prompts is None or self._config.hold_out_by_row:
             return stored
-        prompts = np.empty_like(stored)
-        for i in range(len(data)):
-            if not has_question((row := data[i]).prompt):
-                return stored
-            prompts[i] = prompt_hash(row.system_prompt, row.prompt)
         different = len(np.unique(prompts))
         repeats = different < len(np.unique(stored))
         return (

@@ -49,6 +49,9 @@ INDEX = np.dtype(
 """Per row: where its JSON is stored, its origin, and hashes of its prompt, last user message,
 answer and arguments for the chat template. With `whole_rows`, "prompt" is the hash of the row."""
 
+PROMPTS = np.dtype("<u8")
+"""With `whole_rows`, the hashes of the prompts alone precede the index; see `has_prompts`."""
+
 NEXT_PART = b"\n"
 """Separates a row's JSON, its type tags (task/plugins/typed_json.py) and the paths of its images.
 Empty parts at the end are left out. The fingerprint does not cover the paths, so that data can
@@ -85,6 +88,9 @@ class DataSummary:
     images: ImageRule = field(default=ImageRule.AUTO, compare=False)
     extremes: list[int] = field(default_factory=list, compare=False)
     """The rows that a limit or a chat template is most likely to refuse."""
+
+    has_prompts: bool | None = field(default=None, compare=False)
+    """True if PROMPTS are stored, which requires that every row has a question."""
 
 
 def scan(
@@ -126,7 +132,11 @@ def _scan_all(
         _require_answers_in_all([each for each in scans if each.good])
     warnings = [warning for each in scans for warning in each.warnings]
     warnings += _bad_row_report(name, scans, options)
-    out.write(index := b"".join(each.index for each in scans))
+    index = b"".join(each.index for each in scans)
+    has_prompts = options.whole_rows and all(each.has_questions for each in scans)
+    if has_prompts:
+        out.write(b"".join(each.prompts for each in scans))
+    out.write(index)
     entries = np.frombuffer(index, INDEX)
     warnings += _conflicts(files, entries)
     warnings += [f"{name}: {warning}" for warning in sorted(images.warnings)]
@@ -143,6 +153,7 @@ def _scan_all(
         packed,
         rule,
         extremes,
+        has_prompts or None,
     )
 
 
@@ -217,7 +228,8 @@ class _Scan:
     def __init__(self, source: _Source, name: str, layout: Layout, digest: xxhash.xxh3_128) -> None:
         self._source, self._options = source, source.options
         self.name, self.layout, self.digest = name, layout, digest
-        self.index = bytearray()
+        self.index, self.prompts = bytearray(), bytearray()
+        self.has_questions = True
         self.warnings: list[str] = []
         self.problems: list[str] = []
         self.good = self.bad = 0
@@ -228,17 +240,21 @@ class _Scan:
 
     def run(self, positions: range, finder: LayoutFinder, out: IO[bytes]) -> None:
         start = out.tell()
-        for data, paths, fields in self._good_rows(positions, finder):
+        for data, paths, (prompt, *fields) in self._good_rows(positions, finder):
             self.digest.update(data)
             if paths:
                 data += NEXT_PART * (2 - data.count(NEXT_PART)) + encode(paths)
             self.index += _ENTRY.pack(start, len(data), *fields)
+            if prompt is None:
+                self.has_questions = False
+            else:
+                self.prompts += prompt.to_bytes(PROMPTS.itemsize, "little")
             start += out.write(data)
             self.good += 1
 
     def _good_rows(
         self, positions: range, finder: LayoutFinder
-    ) -> Iterator[tuple[bytes, ImagePaths, tuple[int, ...]]]:
+    ) -> Iterator[tuple[bytes, ImagePaths, tuple[Any, ...]]]:
         source = self._source
         for position in positions:
             file, number = source.files[position], 0
@@ -261,8 +277,9 @@ class _Scan:
             if not number:
                 self.warnings.append(f"{file.name} is empty: it has no rows")
 
-    def _check(self, row: Row) -> tuple[int, int, int]:
-        """Hashes of the prompt, its last user message and the answer. Raises BadRow."""
+    def _check(self, row: Row) -> tuple[int | None, int, int, int]:
+        """The row's entry of PROMPTS, or None if it has none, and the hashes in its INDEX. Raises
+        BadRow."""
         prompt, answer = self.layout.extract(row)
         if self._options.with_tests:
             check_tests(row)
@@ -277,6 +294,7 @@ class _Scan:
             last = last_question(prompt)
             marks = () if self.layout.images is None else map(str, marks_in(str(prompt)))
             question = prompt_hash("".join(m for m in marks if m not in last["content"]), [last])
+        alone = whole if whole_rows and has_question(prompt) else None
         if whole_rows:
             values = {column: value for column, value in row.items() if value is not None}
             whole = xxhash.xxh3_64_intdigest(msgspec.json.encode(values, order="sorted"))
@@ -285,7 +303,7 @@ class _Scan:
         self.extremes.add(self.good, system, prompt, arguments)
         for path in self._lacking.new_in(row, prompt, answer):
             self.first_values[_LACKING + path] = self.good
-        return whole, question, answer_hash
+        return alone, whole, question, answer_hash
 
     def _note(self, row: Row) -> int:
         """Record what a good row is the first to have. Returns the hash of its arguments."""

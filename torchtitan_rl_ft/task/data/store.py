@@ -29,7 +29,7 @@ from torchtitan_rl_ft.models.images.packs import SUFFIX
 from torchtitan_rl_ft.task.data.cache import cache_path, new_entry
 from torchtitan_rl_ft.task.data.image_files import PackNeeded
 from torchtitan_rl_ft.task.data.records import DataError, DataFile, ReadOptions
-from torchtitan_rl_ft.task.data.scan import INDEX, DataSummary, scan
+from torchtitan_rl_ft.task.data.scan import INDEX, PROMPTS, DataSummary, scan
 
 logger = logging.getLogger(__name__)
 
@@ -50,6 +50,9 @@ class RowStore(NamedTuple):
     path: Path | None = None
     pack: Path = Path()
     """Where the images are, if the summary counts any."""
+
+    prompts: np.ndarray | None = None
+    """See `scan.PROMPTS`."""
 
     def has_current_images(self) -> bool:
         return not self.summary.pack or self.summary.pack.is_current(self.pack)
@@ -160,5 +163,9 @@ def _map(file: IO[bytes]) -> RowStore:
     if isinstance(fields, dict) and "parts" not in fields:
         fields = from_upgrade("data_keys:summary_of_rows")(fields)
     summary = msgspec.convert(fields, DataSummary)
-    entries = np.frombuffer(data, INDEX, summary.rows, start - summary.rows * INDEX.itemsize)
-    return RowStore(data, entries, summary, key)
+    start -= summary.rows * INDEX.itemsize
+    entries, prompts = np.frombuffer(data, INDEX, summary.rows, start), None
+    if summary.has_prompts:
+        start -= summary.rows * PROMPTS.itemsize
+        prompts = np.frombuffer(data, PROMPTS, summary.rows, start)
+    return RowStore(data, entries, summary, key, prompts=prompts)
