@@ -131,13 +131,14 @@ def settings_of(resolved: Resolved, defaults: Mapping[str, Any]) -> list[Any]:
     ]
     if sets != [("", 1, GREEDY)]:  # the digests of other jobs are stored
         values += [sets, config.export.best_set]
+    every = config.environment_plugins
     for table, reward in zip(config.data.sets, set_rewards(config).values(), strict=False):
         values.append((table.name, table.system_prompt, table.ignore_columns, reward.weights))
         if (own := table.own(SET_KEYS_THAT_SCORE)) or table.factory:
             is_id = not environment.of_set(table).plugins  # or a URL
             values.append(json.dumps([own, is_id and table.factory], sort_keys=True))
         if table.own(CODE_KEYS):  # `scoring_of` has the code, but not which set runs it
-            values.append([PluginSpec.parse(s).name for _, s in environment.of_set(table).plugins])
+            values.append([every.index(each) for each in environment.of_set(table).plugins])
     values += config.rl.judges
     if config.environments:
         values += map(resolved.get, ENVIRONMENT_KEYS)
