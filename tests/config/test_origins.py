@@ -10,10 +10,10 @@ from torchtitan_rl_ft.config.resolve import Resolved, resolve
 GROUPS = "fault_tolerance.replica_groups"
 
 
-@pytest.mark.parametrize("lowered_from", [None, 7])
+@pytest.mark.parametrize("before", [(None, None), (7, None), (None, 8)])
 @pytest.mark.parametrize("source", Source)
-def test_an_origin_survives_its_text_and_a_pickle(source, lowered_from):
-    origin = Origin(source, "a {b}\n.toml:3" if "{}" in source.value else "", lowered_from)
+def test_an_origin_survives_its_text_and_a_pickle(source, before):
+    origin = Origin(source, "a {b}\n.toml:3" if "{}" in source.value else "", *before)
     for again in (Origin.parse(str(origin)), pickle.loads(pickle.dumps(origin))):
         assert (again, vars(again)) == (origin, vars(origin))
 

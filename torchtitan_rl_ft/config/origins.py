@@ -34,10 +34,12 @@ class Source(enum.Enum):
 
 _CONDITIONAL = (Source.DATA_DEFAULT, Source.MODEL_DEFAULT, Source.ENVIRONMENT_DEFAULT)
 _LOWERED = ", lowered so that the layout can split the batch, from "
+_RAISED = ", raised to the largest of data.sets, from "
 _PATTERNS = {
     source: re.compile(
         re.escape(source.value).replace(r"\{\}", "(?P<detail>.*?)")
-        + rf"(?:{_LOWERED}(?P<lowered_from>\d+))?",
+        + rf"(?:{_LOWERED}(?P<lowered_from>\d+))?"
+        + rf"(?:{_RAISED}(?P<raised_from>\d+))?",
         re.DOTALL,
     )
     for source in Source
@@ -55,14 +57,26 @@ class Origin(str):
     lowered_from: int | None
     """The value that `source` gave, if it was lowered so that the batch can be split."""
 
-    def __new__(cls, source: Source, detail: str = "", lowered_from: int | None = None) -> Origin:
+    raised_from: int | None
+    """The token limit that `source` gave, if a training set has a larger one. The job is planned
+    for the largest, but this one holds for the sets without their own."""
+
+    def __new__(
+        cls,
+        source: Source,
+        detail: str = "",
+        lowered_from: int | None = None,
+        raised_from: int | None = None,
+    ) -> Origin:
         lowered = "" if lowered_from is None else f"{_LOWERED}{lowered_from}"
-        self = super().__new__(cls, source.value.format(detail) + lowered)
-        self.source, self.detail, self.lowered_from = source, detail, lowered_from
+        raised = "" if raised_from is None else f"{_RAISED}{raised_from}"
+        self = super().__new__(cls, source.value.format(detail) + lowered + raised)
+        self.source, self.detail = source, detail
+        self.lowered_from, self.raised_from = lowered_from, raised_from
         return self
 
-    def __reduce__(self) -> tuple[type[Origin], tuple[Source, str, int | None]]:
-        return Origin, (self.source, self.detail, self.lowered_from)
+    def __reduce__(self) -> tuple[type[Origin], tuple[Source, str, int | None, int | None]]:
+        return Origin, (self.source, self.detail, self.lowered_from, self.raised_from)
 
     @classmethod
     def parse(cls, text: str) -> Origin:
@@ -72,8 +86,9 @@ class Origin(str):
             for source, pattern in _PATTERNS.items()
             if (match := pattern.fullmatch(text))
         )
-        before = parts["lowered_from"]
-        return cls(source, parts.get("detail", ""), int(before) if before else None)
+        numbers = (parts["lowered_from"], parts["raised_from"])
+        lowered_from, raised_from = (int(each) if each else None for each in numbers)
+        return cls(source, parts.get("detail", ""), lowered_from, raised_from)
 
     @property
     def is_default(self) -> bool:

@@ -6,7 +6,7 @@ from __future__ import annotations
 import contextlib
 import copy
 import dataclasses
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Self
@@ -41,7 +41,6 @@ from torchtitan_rl_ft.config.schema.keys import Section, load_schema
 from torchtitan_rl_ft.config.schema.titan_markers import LENGTH_MULTIPLE
 from torchtitan_rl_ft.config.schema.value_types import WrongValue
 from torchtitan_rl_ft.config.sections import Sections
-from torchtitan_rl_ft.config.sections.data import CODE_KEYS, ENVIRONMENT_KEYS, LIMIT_KEYS
 from torchtitan_rl_ft.models.hf_config import ModelConfigError, read_hf_config
 from torchtitan_rl_ft.models.served_model import context_length
 
@@ -82,6 +81,8 @@ class Resolved:
         object.__setattr__(self, "sections", Sections(**{n: built[n] for n in own}))
         object.__setattr__(self, "extra", {n: s for n, s in built.items() if n not in own})
         self._size_policy_table()
+        for table in self.sections.data.sets:
+            set_values.complete(table, origins)
 
     def _size_policy_table(self) -> None:
         """The planner sets `rollout.engines` and the first of `rollout.engine_args`. Among tables
@@ -181,14 +182,13 @@ class Resolved:
     def of_set(self, name: str) -> Resolved:
         """The same job with the values of `Sections.of_set`, for that set's episodes and checks."""
         table = next((each for each in self.sections.data.sets if each.name == name), None)
-        if table is None or not table.own((*ENVIRONMENT_KEYS, *LIMIT_KEYS)):
+        if table is None or not any(table.replacements.values()):
             return self
-        draft, own = self._draft(), self.sections.of_set(name)
-        for key in (*CODE_KEYS, "options") if table.own(CODE_KEYS) else ():
-            draft.put(f"environment.{key}", getattr(own.environment, key), DEFAULT)
-        for section, keys in (("environment", ENVIRONMENT_KEYS), ("rollout", LIMIT_KEYS)):
-            for key, value in table.own(keys).items():
-                draft.put(f"{section}.{key}", value, self.origins["data.sets"])
+        draft = self._draft()
+        for section, values in table.replacements.items():
+            for key, value in values.items():
+                origin = self.origins["data.sets"] if table.own([key]) else DEFAULT
+                draft.put(f"{section}.{key}", value, origin)
         return draft.job()
 
     def with_overrides(self, overrides: Sequence[Override]) -> Resolved:
@@ -431,14 +431,10 @@ class _Draft:
         origin = Origin(source_of(cases))
         rules = {p: rule for p, rule in defaults_in(cases).items() if _is_plain(self.origins[p])}
         constant = {p: r.value for p, r in rules.items() if not isinstance(r.value, Computed)}
-        tables = self.get("data.sets")
-        if "rl.reward" in rules:
-            of_tools = defaults_in([Case.DATA])["rl.reward"].value
-            set_values.put_default_rewards(tables, "" if self.get("rl.teacher") else of_tools)
-        for path, tokens in set_values.largest_limits(tables).items():
-            if tokens > self.token_limits(constant).get(path, self.get(path)):
-                if rules.pop(path, None) is None:
-                    set_values.keep_limit(tables, path, self.get(path))
+        self.raise_token_limits(but=rules)
+        for path, tokens in set_values.largest_limits(self.get("data.sets")).items():
+            if path in rules and tokens > self.token_limits(constant).get(path, self.get(path)):
+                del rules[path]
                 constant.pop(path, None)
                 self.put(path, tokens, Origin(Source.CHOSEN, "the largest of data.sets"))
         if Case.OWN_TASK in cases:
@@ -448,6 +444,16 @@ class _Draft:
         for path, rule in rules.items():
             if path not in constant:
                 self.put(path, rule.value_in(self.job()), origin)
+
+    def raise_token_limits(self, but: Collection[str] = ()) -> None:
+        """Raise the job's limits to the largest of its sets, and note what they were."""
+        for path, tokens in set_values.largest_limits(self.get("data.sets")).items():
+            origin = self.origins[path]
+            given = self.get(path) if origin.raised_from is None else origin.raised_from
+            if path not in but and (tokens or origin.raised_from):
+                raised_from = given if tokens > given > 0 else None  # a rule refuses one below 1
+                value = tokens if raised_from else given
+                self.put(path, value, Origin(origin.source, origin.detail, None, raised_from))
 
     def token_limits(self, defaults: dict[str, Any]) -> dict[str, int]:
         """The token limits among `defaults`, shrunk to fit `longest_seq_len`."""
@@ -505,6 +511,7 @@ class _Draft:
         """Derive the automatic values, replacing any that were derived earlier."""
         given = self.origins[mirror.KEY]
         self.put(mirror.KEY, mirror.normalized(self.get(mirror.KEY), given), given)
+        self.raise_token_limits()
         self.put_automatic_values()
         self.fit_limits()
         self.put_automatic_values()  # some follow a limit

@@ -278,7 +278,8 @@ def _spellings(job: Resolved, key: Key) -> list[Any]:
         return [[*map(_without_folder, reward_specs(value))]]
     if value and isinstance(value, str) and {NODE_FOLDER, DATA_PATH} & {*key.markers}:
         return _places(job, value)
-    return [job.origins[key.path].lowered_from or value]
+    origin = job.origins[key.path]
+    return [origin.lowered_from or origin.raised_from or value]
 
 
 def _of_set(table: dict[str, Any], is_recognized: bool) -> dict[str, Any]:

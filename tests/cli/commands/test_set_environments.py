@@ -18,11 +18,11 @@ from torchtitan_rl_ft.cli.api.overrides import Overrides
 from torchtitan_rl_ft.cli.commands.evaluate.job import evaluating
 from torchtitan_rl_ft.config.derived.set_rewards import set_rewards
 from torchtitan_rl_ft.config.loading.command_line import Override
-from torchtitan_rl_ft.config.resolve import resolve
+from torchtitan_rl_ft.config.resolve import Resolved, resolve
 from torchtitan_rl_ft.job import user_code
 from torchtitan_rl_ft.job.experiment import Experiment
 from torchtitan_rl_ft.job.preflight.inputs import opened
-from torchtitan_rl_ft.rollout.evaluation.series import settings_of
+from torchtitan_rl_ft.rollout.evaluation.series import digest_of, plugins_of, settings_of
 from torchtitan_rl_ft.rollout.judging import open_environment, open_scorer
 
 CODE = """
@@ -102,13 +102,56 @@ def test_a_reward_is_told_the_limit_of_the_prompts_set(command, reward):
     assert [each["reward"] for each in json.loads(out)["sets"]] == [30, 90]
 
 
+def evaluation(run, folder, typed):
+    """The job that evaluates `run` from its stored configuration."""
+    run.run_folder.path.mkdir(parents=True)
+    stored = Resolved.read(run.write())
+    run = stored.with_overrides([*starmap(Override, typed.items())])
+    return evaluating(run, folder / "out", typed, held_out=True).sections
+
+
 def test_an_evaluation_names_the_sets_that_keep_their_own_value(tmp_path, capfd):
     typed = {"rl.reward": "r.py:one", "environment.max_turns": 3, "rl.seed": 1}
-    run = job(MATH, f"{PAID}, max_turns = 2").with_overrides([*starmap(Override, typed.items())])
-    evaluating(run, tmp_path / "out", typed, held_out=True)
+    evaluation(job(MATH, f'{PAID}, max_turns = 2, reward = "math"'), tmp_path, typed)
     said = capfd.readouterr().err.splitlines()
     assert [line.count("the data set paid") for line in said] == [1, 1]
     assert "rl.reward" in "".join(said) and "environment.max_turns" in "".join(said)
+
+
+@pytest.mark.parametrize(("limit", "limits"), [(None, [30, 90]), (20, [20, 90]), (99, [99, 90])])
+def test_an_evaluation_reaches_each_set_without_a_value_of_its_own(tmp_path, capfd, limit, limits):
+    more = "rollout.max_response_tokens = 30"
+    run = job(MATH, f"{PAID}, max_response_tokens = 90", TOOLS, more=more)
+    typed = {"rl.reward": "r.py:one"} | ({"rollout.max_response_tokens": limit} if limit else {})
+    config = evaluation(run, tmp_path, typed)
+    assert [each.specs for each in set_rewards(config).values()] == [["r.py:one"]] * 3
+    assert [config.of_set(name).rollout.max_response_tokens for name in ("math", "paid")] == limits
+    assert config.rollout.max_response_tokens == max(limits)
+    assert capfd.readouterr().err.count("has no effect") == bool(limit)  # for "paid"
+
+
+def test_a_resume_notices_another_limit_below_that_of_a_set():
+    def of(limit):
+        more = f"rollout.max_response_tokens = {limit}"
+        resolved = job(MATH, f"{PAID}, max_response_tokens = 90", more=more)
+        return Experiment.of(resolved, user_code.read(resolved), 0), settings_of(resolved, {})
+
+    (before, series), (after, other) = of(30), of(40)
+    assert after.changes(before, None) and series != other
+
+
+def test_an_evaluation_notices_which_set_runs_which_of_two_classes_of_one_name():
+    write(Path("s.py"), CODE.replace("pay=5", "pay=6"))
+
+    def of(*files):
+        tables = (
+            PAID.replace("paid", f"set{n}").replace("r.py", file) for n, file in enumerate(files)
+        )
+        resolved = job(*tables)
+        return digest_of(resolved, [], plugins_of(resolved), {}, None)
+
+    choices = [("r.py", "s.py", "r.py"), ("r.py", "s.py", "s.py"), ("s.py", "r.py", "r.py")]
+    assert len({of(*files) for files in choices * 2}) == 3
 
 
 def test_a_set_with_tools_and_only_a_teacher_can_be_evaluated(tmp_path):

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field, replace
 
 from torchtitan_rl_ft.config.sections.chaos import ChaosSection
 from torchtitan_rl_ft.config.sections.cluster import ClusterSection
-from torchtitan_rl_ft.config.sections.data import LIMIT_KEYS, DataSection
+from torchtitan_rl_ft.config.sections.data import DataSection
 from torchtitan_rl_ft.config.sections.environment import EnvironmentSection
 from torchtitan_rl_ft.config.sections.fault_tolerance import FaultToleranceSection
 from torchtitan_rl_ft.config.sections.job import ExportSection, JobSection, ModelSection
@@ -47,9 +47,12 @@ class Sections:
         """The sections with the environment and the token limits of the training set `name`."""
         for table in self.data.sets:
             if table.name == name:
-                limits, environment = table.own(LIMIT_KEYS), self.environment.of_set(table)
-                rollout = replace(self.rollout, **limits) if limits else self.rollout
-                return replace(self, environment=environment, rollout=rollout)
+                changed = {
+                    section: replace(getattr(self, section), **values)
+                    for section, values in table.replacements.items()
+                    if values
+                }
+                return replace(self, **changed)
         return self
 
     @property

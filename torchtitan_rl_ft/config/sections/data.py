@@ -199,6 +199,15 @@ class TrainSet:
         """The values that the table gives to any of `keys`."""
         return {key: v for key in keys if (v := getattr(self, key)) not in (None, "", [], {})}
 
+    @property
+    def replacements(self) -> dict[str, dict[str, Any]]:
+        """By section, the values that replace the job's for this set. A set that names code takes
+        none of the job's, nor the options for that."""
+        environment = self.own(ENVIRONMENT_KEYS)
+        if self.own(CODE_KEYS):
+            environment |= {key: getattr(self, key) for key in (*CODE_KEYS, "options")}
+        return {"environment": environment, "rollout": self.own(LIMIT_KEYS)}
+
 
 CODE_KEYS = ("tools", "factory", "agent")
 ENVIRONMENT_KEYS = (

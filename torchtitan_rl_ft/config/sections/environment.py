@@ -21,7 +21,7 @@ from torchtitan_rl_ft.config.markers import (
 )
 from torchtitan_rl_ft.config.policies import AgentPolicy
 from torchtitan_rl_ft.config.ranges import NonNegativeInt, PositiveFloat, PositiveInt
-from torchtitan_rl_ft.config.sections.data import CODE_KEYS, ENVIRONMENT_KEYS, TrainSet
+from torchtitan_rl_ft.config.sections.data import TrainSet
 
 LOWEST: Final = "lowest"
 Penalty = float | Literal["lowest"]
@@ -119,9 +119,7 @@ class EnvironmentSection:
 
     def of_set(self, table: TrainSet) -> EnvironmentSection:
         """This section with the keys of one training set in place of its own."""
-        own = table.own(ENVIRONMENT_KEYS)
-        if table.own(CODE_KEYS):
-            own |= {key: getattr(table, key) for key in (*CODE_KEYS, "options")}
+        own = table.replacements["environment"]
         return replace(self, **own) if own else self
 
     def penalty_key(self, *, timed_out: bool) -> str:

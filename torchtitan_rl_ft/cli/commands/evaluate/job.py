@@ -15,7 +15,7 @@ from torchtitan_rl_ft.config.loading.command_line import Override
 from torchtitan_rl_ft.config.planning.engine_sharding import SHARDING_OPTIONS
 from torchtitan_rl_ft.config.planning.placement import DEVICE_OPTIONS
 from torchtitan_rl_ft.config.resolve import Resolved, resolve_overrides
-from torchtitan_rl_ft.config.sections.data import CODE_KEYS, ENVIRONMENT_KEYS, LIMIT_KEYS
+from torchtitan_rl_ft.config.sections.data import TrainSet
 from torchtitan_rl_ft.models.files import has_weights
 from torchtitan_rl_ft.task.plugins.protocols import Prompt, Response
 
@@ -69,7 +69,7 @@ def evaluating(job: Resolved, folder: Path, typed: Collection[str], *, held_out:
         chosen["rl.reward"] = [] if sets_task else f"{__name__}:{no_reward.__name__}"
     for path in _LENIENT_IN_RECIPES:
         if job.given(path) and not job.is_own(path):
-            chosen[path] = job.get(path)
+            chosen[path] = job.origins[path].raised_from or job.get(path)
     if _SAMPLES in typed and task.get("data.eval_sets"):
         chosen["data.eval_sets"] = [
             t | {"samples_per_prompt": 0} for t in values["data"]["eval_sets"]
@@ -81,13 +81,9 @@ def evaluating(job: Resolved, folder: Path, typed: Collection[str], *, held_out:
 
 
 def _warn_of_own_values(job: Resolved, typed: Collection[str]) -> None:
-    """A run's tables also hold the reward and the limits that its job has filled in."""
-    for table in job.sections.data.sets:
-        keys = {*table.own(ENVIRONMENT_KEYS)}
-        if table.own(CODE_KEYS):
-            keys |= {*CODE_KEYS, "options"}
-        own = {f"environment.{key}" for key in keys}
-        own |= {f"rollout.{key}" for key in table.own(LIMIT_KEYS)}
+    """Name the sets for which the user's own table overrides a key of the command line."""
+    for table in (TrainSet(**written) for written in job.get("data.sets")):
+        own = {f"{section}.{key}" for section, keys in table.replacements.items() for key in keys}
         if table.reward != "":
             own.add("rl.reward")
         for path in sorted(own.intersection(typed)):

@@ -7,7 +7,6 @@ from collections.abc import Iterator
 
 from torchtitan_rl_ft.config.derived import experts
 from torchtitan_rl_ft.config.loading.automatic import data_parallel_parts
-from torchtitan_rl_ft.config.loading.set_values import largest_limits
 from torchtitan_rl_ft.config.planning.layout.choices import is_automatic
 from torchtitan_rl_ft.job.preflight.findings import Finding, refusal
 from torchtitan_rl_ft.job.preflight.rules.job import CheckedJob
@@ -94,9 +93,6 @@ def batch(job: CheckedJob) -> Iterator[Finding]:
 def lengths(job: CheckedJob) -> Iterator[Finding]:
     rollout = job.resolved.sections.rollout
     longest = rollout.max_prompt_tokens + rollout.max_response_tokens
-    for path, tokens in largest_limits(job.resolved.get("data.sets")).items():
-        if tokens > job.resolved.get(path):
-            yield job.broken(f"a table of data.sets has {tokens}; lower that limit too", path)
     if longest > job.resolved.get("training.seq_len"):
         yield job.broken(
             "max_prompt_tokens + max_response_tokens must not exceed seq_len",
