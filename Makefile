@@ -2,7 +2,7 @@
 # make demo       train a pretrained model while a trainer group and an engine are killed
 # make test-fast  the core tests, without real jobs
 # make test       the core tests, with real kills of every role (10 to 25 minutes)
-# make test-all   the core and the extended tests (over 5 hours); see CONTRIBUTING.md
+# make test-all   the core and the extended tests (a few hours); see CONTRIBUTING.md
 # make test-ci    the extended tests that .ci/run adds; `make ci-plan` lists them
 # make test-gpu   the tests that need a GPU; without one, they are skipped
 # make soak       long runs with random faults
