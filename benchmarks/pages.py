@@ -15,15 +15,12 @@ import sys
 import textwrap
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
-from typing import TypeVar
 
 from benchmarks import ROOT
 from benchmarks.sections import fault_table
 from benchmarks.sections.contents import GPU, IN_README, QUESTIONS, Question, Section
 from benchmarks.sections.result import Result
 from benchmarks.sections.text import count, markdown_table, span
-
-T = TypeVar("T")
 
 RESULTS = ROOT / "benchmarks" / "results"
 PAGE = ROOT / "BENCHMARKS.md"
@@ -148,7 +145,7 @@ def _distinct(words: Iterable[str], separator: str) -> str:
     return separator.join(sorted(set(words)))
 
 
-def _filled(text: Callable[..., T], folder: Path, names: Sequence[str]) -> T:
+def _filled[T](text: Callable[..., T], folder: Path, names: Sequence[str]) -> T:
     """Call `text` with the named result files."""
     paths = [_path(folder, name) for name in names]
     try:

@@ -9,7 +9,7 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Coroutine, Sequence
-from typing import Any, TypeVar
+from typing import Any
 from unittest import mock
 
 from simulation.virtual_loop import VirtualLoop
@@ -19,8 +19,6 @@ from benchmarks.placement.loads import JOBS
 from benchmarks.placement.steps import ModelledJob, Outcome
 
 from torchtitan_rl_ft.base.liveness import clock
-
-T = TypeVar("T")
 
 ARMS = "before", "slime", "after"
 BEFORE = "e8fa3920"
@@ -53,7 +51,7 @@ def _run_here(job: str, lengths: str, steps: Steps, arm: str) -> list[Outcome]:
     return in_virtual_time(main())
 
 
-def in_virtual_time(main: Coroutine[Any, Any, T]) -> T:
+def in_virtual_time[T](main: Coroutine[Any, Any, T]) -> T:
     with (
         asyncio.Runner(loop_factory=VirtualLoop) as runner,
         mock.patch.object(clock, "source", runner.get_loop().time),

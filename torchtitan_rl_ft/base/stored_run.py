@@ -92,12 +92,12 @@ class StoredRun:
         )
         if table is None:
             return 0
-        later = "SELECT batch_id FROM plan WHERE step > ?2"
+        later = "SELECT batch_id FROM plan WHERE step > ?"
         query = (
-            f"SELECT count(*) - ?1 * (SELECT count(*) FROM ({later})) FROM {table} "
+            f"SELECT count(*) - ? * (SELECT count(*) FROM ({later})) FROM {table} "
             f"WHERE state = 'sealed' AND batch_id IN ({later})"
         )
-        return self._value(query, per_step, after_step) or 0
+        return self._value(query, per_step, after_step, after_step) or 0
 
     def _value(self, query: str, *values: Any) -> Any:
         row = self._row(query, *values)

@@ -12,11 +12,9 @@ import enum
 import json
 from collections.abc import Callable, Collection
 from dataclasses import dataclass
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from torchtitan_rl_ft.config.origins import Source
-
-_Class = TypeVar("_Class", bound=type)
 
 
 class JobValues(Protocol):
@@ -46,10 +44,10 @@ class Marker:
         raise NotImplementedError
 
 
-def every_key(*markers: Marker) -> Callable[[_Class], _Class]:
+def every_key[Class: type](*markers: Marker) -> Callable[[Class], Class]:
     """Decorates a section's dataclass to give `markers` to all its keys."""
 
-    def decorate(cls: _Class) -> _Class:
+    def decorate(cls: Class) -> Class:
         type.__setattr__(cls, "_markers", (*markers_of_section(cls), *markers))
         return cls
 

@@ -73,8 +73,8 @@ def hide_causes(
             query = f"SELECT id, hide(reason), groups FROM drops WHERE {differs}"
             for old, reason, groups in db.execute(query).fetchall():  # two may become the same
                 ((new,),) = db.execute(
-                    "INSERT INTO drops (reason, groups) VALUES (?1, ?2) ON CONFLICT (reason)"
-                    " DO UPDATE SET groups = groups + ?2 RETURNING id",
+                    "INSERT INTO drops (reason, groups) VALUES (?, ?) ON CONFLICT (reason)"
+                    " DO UPDATE SET groups = groups + excluded.groups RETURNING id",
                     (reason, groups),
                 )
                 db.execute("UPDATE finished_groups SET reason = ? WHERE reason = ?", (new, old))

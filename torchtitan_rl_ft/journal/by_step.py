@@ -4,17 +4,15 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 from torchtitan_rl_ft.journal.records import GENESIS
 
 RECENT_STEPS = 100
 """The steps that stay in memory, keep their prompts, and are audited while the job runs."""
 
-T = TypeVar("T")
 
-
-class ByStep(Mapping[int, T]):
+class ByStep[T](Mapping[int, T]):
     """Has the steps from 1 to its length. `read` gets a step's value from the database."""
 
     def __init__(self, read: Callable[[int], T], last: int) -> None:

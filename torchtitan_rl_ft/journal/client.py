@@ -12,7 +12,7 @@ import secrets
 import threading
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 import msgspec
 import numpy as np
@@ -32,8 +32,6 @@ logger = logging.getLogger(__name__)
 POLL_S = 20.0
 # The client waits this much longer than a long poll lasts, so that the response has time to arrive.
 GRACE_S = 10.0
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True)
@@ -291,7 +289,7 @@ class LedgerClient:
         answer = self._rpc.get("/v1/ledger/absent", deadline_s=deadline_s, replica_id=own_id)
         return set(answer["replica_ids"])
 
-    def _post(
+    def _post[T](
         self, route: str, request: msgspec.Struct, response: type[T], deadline_s: float = 0.0
     ) -> T:
         deadline_s = deadline_s or self._deadline_s

@@ -7,7 +7,7 @@ import sqlite3
 import threading
 from collections.abc import Callable, Generator
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from torchtitan_rl_ft.base import stored_run
 from torchtitan_rl_ft.base.files import fsync_dir
@@ -41,9 +41,6 @@ _WRITE_CODES = {
 }
 
 
-T = TypeVar("T")
-
-
 class _Connection(sqlite3.Connection):
     """Waits for storage that fails. SQLite may roll a transaction back at such an error, so all of
     its statements are repeated. They give the same results, because there is only one writer."""
@@ -59,14 +56,14 @@ class _Connection(sqlite3.Connection):
         rows = list(rows)
         return self.statement(lambda: sqlite3.Connection.executemany(self, sql, rows))
 
-    def statement(self, run: Callable[[], T]) -> T:
+    def statement[T](self, run: Callable[[], T]) -> T:
         if self.transaction is None:
             return run()
         result = self.patiently(run)
         self.transaction.append(run)
         return result
 
-    def patiently(self, run: Callable[[], T]) -> T:
+    def patiently[T](self, run: Callable[[], T]) -> T:
         again = False
 
         def attempt() -> T:

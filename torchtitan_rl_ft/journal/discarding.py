@@ -114,8 +114,8 @@ class Position(msgspec.Struct):
             db.execute("UPDATE meta SET value = value - ? WHERE key = 'issued'", (gone,))
         db.executemany(
             "INSERT INTO groups (id, key, prompt, state, issued_wall_s, changed_wall_s)"
-            " VALUES (?1, ?2, ?3, 'pending', ?4, ?4)",
-            [(*group, now_wall_s) for group in self.groups],
+            " VALUES (?, ?, ?, 'pending', ?, ?)",
+            [(*group, now_wall_s, now_wall_s) for group in self.groups],
         )
         # SQLite numbers a new group after the highest id in this table.
         db.execute(

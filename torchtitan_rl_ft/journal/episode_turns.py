@@ -43,8 +43,8 @@ class TurnTable(Tables):
                     )
                 added = db.execute(
                     "INSERT INTO turns (group_id, sample, policy_step, record, snapshot)"
-                    " SELECT id, ?2, ?3, ?4, ?5 FROM groups WHERE id = ?1 AND state = 'pending'",
-                    (*episode, policy_step, row.record, row.snapshot),
+                    " SELECT id, ?, ?, ?, ? FROM groups WHERE id = ? AND state = 'pending'",
+                    (row.sample, policy_step, row.record, row.snapshot, group_id),
                 )
                 if added.rowcount and number in places:
                     query = "UPDATE turns SET records = ? WHERE id = ?"

@@ -11,7 +11,7 @@ from typing import Any
 
 from torchtitan_rl_ft.base.events.jsonl import JsonlTail
 from torchtitan_rl_ft.base.events.log import EventLog, EventSink, Kind, read_event
-from torchtitan_rl_ft.base.events.types import P, TypedEvent, kind_of
+from torchtitan_rl_ft.base.events.types import TypedEvent, kind_of
 from torchtitan_rl_ft.journal.database import Database
 
 
@@ -27,7 +27,7 @@ class Outbox:
         self._log = events if isinstance(events, EventLog) else None
         self._pending: list[Callable[[], None]] = []
 
-    def put(
+    def put[**P](
         self,
         db: sqlite3.Connection,
         struct: Callable[P, TypedEvent],

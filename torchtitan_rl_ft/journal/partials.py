@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import sqlite3
 from collections.abc import Mapping, Sequence
 
@@ -41,8 +42,7 @@ class Partials(Tables):
             places = (place for g, own in chunks.items() for place in self._keep_records(g, own))
             rows = [(*row, place) for row, place in zip(rows, places, strict=True)]
         with self._db.write() as db:
-            for start in range(0, len(rows), ROWS_PER_STATEMENT):
-                some = rows[start : start + ROWS_PER_STATEMENT]
+            for some in itertools.batched(rows, ROWS_PER_STATEMENT):
                 marks = ",".join([f"({','.join('?' * len(some[0]))})"] * len(some))
                 db.execute(
                     f"INSERT INTO partials ({columns}) SELECT * FROM (VALUES {marks})"

@@ -14,7 +14,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Callable, Generator
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 from aiohttp import web
@@ -31,14 +31,12 @@ COMPARE_POLL_S = 1.0
 RECORD_READS = 4
 SEND_BYTES = 256 << 10
 
-R = TypeVar("R")
-
 
 def routes(ledger: Ledger) -> list[web.RouteDef]:
     """Return the routes under /v1/ledger and /v1/batches, through which trainers call `ledger` and
     download its batches. The `Ledger` methods describe what the routes do."""
 
-    def post(name: str, body_type: type[R], answer: Callable[[R], Any]) -> web.RouteDef:
+    def post[R](name: str, body_type: type[R], answer: Callable[[R], Any]) -> web.RouteDef:
         """Build a POST route that parses a `body_type`, and responds with the result of `answer` as
         JSON."""
 

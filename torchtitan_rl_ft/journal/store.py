@@ -26,7 +26,7 @@ from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 import msgspec
 import numpy as np
@@ -62,8 +62,6 @@ from torchtitan_rl_ft.journal.read_only import Rows
 from torchtitan_rl_ft.journal.record_files import ACCEPTED, RecordFiles
 from torchtitan_rl_ft.journal.records import BatchCorrupt, SealedBatch, StreamedBatch
 from torchtitan_rl_ft.journal.sweeper import Sweeper
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True)
@@ -725,7 +723,7 @@ class Journal(History, Partials, TurnTable, EngineRecords):
                 raise JournalStateError(f"batch {batch_id} is dropped") from e
             raise
 
-    def _unless_freed(self, batch_id: int, read: Callable[[BatchRef], T]) -> T:
+    def _unless_freed[T](self, batch_id: int, read: Callable[[BatchRef], T]) -> T:
         row = self._db.one("SELECT id, digest FROM batches WHERE id = ?", batch_id)
         if row is None:
             raise JournalStateError(f"there is no batch {batch_id}")

@@ -15,7 +15,7 @@ import math
 import secrets
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -57,8 +57,6 @@ from torchtitan_rl_ft.task.plugins.protocols import Prompt, Response, describe_p
 from torchtitan_rl_ft.task.plugins.retries import Retries, Tries, Verdict
 from torchtitan_rl_ft.task.rewards.questions import Line
 from torchtitan_rl_ft.task.rewards.scores import Score
-
-T = TypeVar("T")
 
 ROLE_RESTARTED = "the rollout role was restarted"
 
@@ -582,7 +580,7 @@ class EnvironmentEpisode(Episode):
             self.fixed_reward, self.failure = math.nan, end.error
         self.over = True
 
-    async def _call(self, call: Awaitable[T], *, is_retry: bool = False) -> T:
+    async def _call[T](self, call: Awaitable[T], *, is_retry: bool = False) -> T:
         """Await a call of the environment.
 
         Count it as running meanwhile, which the rollout role takes as progress, and record its

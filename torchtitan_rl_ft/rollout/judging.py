@@ -14,7 +14,7 @@ import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from torchtitan_rl_ft.base.concurrency.repeats import doubling
 from torchtitan_rl_ft.base.exit_codes import is_transient, transient_if
@@ -52,7 +52,6 @@ from torchtitan_rl_ft.task.rewards.weighted import (
 if TYPE_CHECKING:
     from torchtitan_rl_ft.config.resolve import Resolved
 
-T = TypeVar("T")
 
 logger = logging.getLogger(__name__)
 
@@ -179,7 +178,7 @@ async def open_environment(
         yield environments
 
 
-async def load_patiently(
+async def load_patiently[T](
     load: Callable[[], Awaitable[T]], resolved: Resolved, warn: Callable[[str], None]
 ) -> T:
     """Load the user's code in workers. If that fails in a run that has begun, wait and try again.

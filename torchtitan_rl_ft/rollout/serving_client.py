@@ -22,7 +22,7 @@ import msgspec
 from torchtitan_rl_ft.base.concurrency.fairness import turn
 from torchtitan_rl_ft.base.concurrency.repeats import doubled
 from torchtitan_rl_ft.base.liveness.stall_limit import stall_limit
-from torchtitan_rl_ft.base.rpc.client import Answer, Request
+from torchtitan_rl_ft.base.rpc.client import Request
 from torchtitan_rl_ft.base.rpc.json_body import JsonBody
 from torchtitan_rl_ft.base.rpc.serving import (
     VERSION_ROUTE,
@@ -213,7 +213,7 @@ class ServingClient:
         """Publish weights, and return their version number."""
         return (await self._call(request, request.deadline_s + GRACE_S)).version
 
-    async def _call(self, request: Request[Answer], timeout_s: float) -> Answer:
+    async def _call[Answer](self, request: Request[Answer], timeout_s: float) -> Answer:
         """Send a typed request to its route, and decode the answer as the type `request.answer`."""
         answer = await self._request(request.route, request, timeout_s)
         return msgspec.convert(answer, request.answer)

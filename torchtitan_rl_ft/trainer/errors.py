@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TypeVar
 
 from torchtitan_rl_ft.base.rpc.client import RoleRefused, RoleUnreachable
 from torchtitan_rl_ft.config.errors import ConfigError
@@ -13,8 +12,6 @@ from torchtitan_rl_ft.models.hf_config import ModelConfigError
 from torchtitan_rl_ft.models.images.packs import ImageLost
 from torchtitan_rl_ft.trainer.group_link import PeerRankFailed
 from torchtitan_rl_ft.weights.shards import ShardsUnclear
-
-T = TypeVar("T")
 
 
 class RunStopped(Exception):
@@ -80,7 +77,7 @@ class PassTooLarge(MemoryError):
         self.adapted, self.can_repeat = adapted, can_repeat
 
 
-def until_it_fits(passes: Callable[[], T], reseed: Callable[[], None] = lambda: None) -> T:
+def until_it_fits[T](passes: Callable[[], T], reseed: Callable[[], None] = lambda: None) -> T:
     """Run `passes`, which begin without gradients, again after each wait or change of size."""
     while True:
         try:

@@ -4,15 +4,13 @@ from __future__ import annotations
 
 import pickle
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 import torch.distributed as dist
 
 from torchtitan_rl_ft.base.liveness import progress
 from torchtitan_rl_ft.base.storage import pause
-
-T = TypeVar("T")
 
 SLICE_BYTES = 32 << 20
 """The size of one broadcast, so that the group's timeout measures lack of progress."""
@@ -38,7 +36,7 @@ class GroupLink:
         """A link whose messages cannot mix with this one's. Collective over the group."""
         return self if self.alone else GroupLink(dist.new_group(backend="gloo"))
 
-    def ask(self, call: Callable[[], T]) -> T:
+    def ask[T](self, call: Callable[[], T]) -> T:
         """Run `call` on rank 0 and return its result on all ranks. If it raises, rank 0 re-raises
         and the other ranks raise PeerRankFailed."""
         if self.alone:
@@ -59,7 +57,7 @@ class GroupLink:
         self.broadcast((True, value))
         return value
 
-    def ask_large(self, call: Callable[[], T]) -> T:
+    def ask_large[T](self, call: Callable[[], T]) -> T:
         """Like `ask`, for a result with large, writable NumPy arrays. No rank copies them."""
         if self.alone:
             return call()
@@ -78,7 +76,7 @@ class GroupLink:
                 progress.advance()
         return pickle.loads(rest, buffers=buffers)
 
-    def gather(self, value: T) -> list[T]:
+    def gather[T](self, value: T) -> list[T]:
         """Every rank's `value`, by rank, on all ranks."""
         if self.alone:
             return [value]

@@ -10,7 +10,6 @@ import asyncio
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import ParamSpec, TypeVar
 
 from torchtitan_rl_ft.base.storage.pause import patiently
 
@@ -19,11 +18,8 @@ READERS = 8
 
 _readers = ThreadPoolExecutor(READERS, thread_name_prefix="weights")
 
-P = ParamSpec("P")
-T = TypeVar("T")
 
-
-async def read_in_thread(work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+async def read_in_thread[**P, T](work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
     """Like `asyncio.to_thread`. A read continues after its caller's timeout."""
     where = next((arg for arg in args if isinstance(arg, Path)), "the weights")
     loop = asyncio.get_running_loop()

@@ -14,7 +14,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import numpy as np
 import torch
@@ -23,8 +23,6 @@ from torch.distributed.tensor import DTensor
 from torchtitan_rl_ft.models.platform.copies import Download
 from torchtitan_rl_ft.weights.manifest import CHUNK_BYTES, HASH_THREADS, Chunk
 from torchtitan_rl_ft.weights.shards import DTYPES, Part, ShardPlan, local_tensor
-
-T = TypeVar("T")
 
 _TORCH_DTYPES = {name: dtype for dtype, name in DTYPES.items()}
 
@@ -151,7 +149,7 @@ def store_shards(
     _map_chunks(plan, tensors, write, buffer_bytes, merge, lambda: None, abandoned)
 
 
-def _map_chunks(
+def _map_chunks[T](
     plan: ShardPlan,
     tensors: Mapping[str, torch.Tensor],
     write: Callable[[_Place, torch.Tensor], T] | None,

@@ -19,7 +19,7 @@ import itertools
 import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch.distributed.tensor import DTensor
@@ -46,7 +46,6 @@ DTYPES = {
 MIN_PART_BYTES = 1 << 18
 """Ranks that hold the same shard divide it only if each of them gets at least this many bytes."""
 
-T = TypeVar("T")
 
 Run = tuple[int, int]
 """The consecutive elements [begin, end) of a tensor, counted in row-major order."""
@@ -393,7 +392,7 @@ def plan_of(
     return plan
 
 
-def _agreed(gather: Gather, work: Callable[[], T]) -> T:
+def _agreed[T](gather: Gather, work: Callable[[], T]) -> T:
     """Return `work()`. If it raises ShardsUnclear on any rank, raise that on all ranks."""
     found, problem = None, ""
     try:

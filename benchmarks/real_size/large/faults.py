@@ -17,7 +17,7 @@ import time
 from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from safetensors import safe_open
 
@@ -40,8 +40,6 @@ from torchtitan_rl_ft.weights.image import WEIGHTS_FILE
 SAMPLES, LENGTH, STEP_S = 64, 32_768, 90.0
 QUICK_SPEED = 20.0
 WAIT_S = 1800.0
-
-T = TypeVar("T")
 
 
 def load_at(speed: float) -> Load:
@@ -140,7 +138,7 @@ class Scenario:
             signs = self._job.events(Kind.INSTALL if "engine" in part else Kind.FETCH, subject=part)
         return next((e.mono_s - lost_s for e in signs if spawned_s and e.mono_s > spawned_s), None)
 
-    def _until(self, what: str, find: Callable[[], T | None]) -> T:
+    def _until[T](self, what: str, find: Callable[[], T | None]) -> T:
         def look() -> bool:
             used = map(used_bytes, self._memory.glob("*/*/relay-*"))
             self.peak_bytes = max([self.peak_bytes, *used])

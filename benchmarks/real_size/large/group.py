@@ -9,7 +9,6 @@ from collections.abc import Callable, Iterable
 from datetime import timedelta
 from pathlib import Path
 from types import SimpleNamespace
-from typing import TypeVar
 
 import msgspec
 import psutil
@@ -45,8 +44,6 @@ from torchtitan_rl_ft.weights.messages import describe_uploads
 VERSION_BYTES = model.image().nbytes
 STATE_BYTES = 6 * VERSION_BYTES  # the weights and two moments, in float32
 
-T = TypeVar("T")
-
 
 def work(seconds: float, every_s: float = 1.0, stop: Callable[[], object] = bool) -> None:
     """Wait, and report progress at this interval."""
@@ -63,7 +60,7 @@ class Link(GroupLink):
         super().__init__()
         self._nodes = [psutil.Process(pid) for pid in pids]
 
-    def ask(self, call: Callable[[], T]) -> T:
+    def ask[T](self, call: Callable[[], T]) -> T:
         answer = call()
         with pulse.waiting():
             while any(node.status() == psutil.STATUS_STOPPED for node in self._nodes):

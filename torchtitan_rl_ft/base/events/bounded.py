@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
+import itertools
 import math
 from collections import Counter, OrderedDict
 from collections.abc import Iterable
-from typing import TypeVar
-
-K = TypeVar("K")
-V = TypeVar("V")
 
 MAX_POINTS = 256
 MAX_DURATIONS = 2048
@@ -30,7 +27,7 @@ class Curve:
         points.append((step, total + value, count + 1))
         if len(points) > self._max_points:
             self._stride *= 2
-            pairs = (points[i : i + 2] for i in range(0, len(points), 2))
+            pairs = itertools.batched(points, 2)
             self._points = [(p[-1][0], sum(x[1] for x in p), sum(x[2] for x in p)) for p in pairs]
 
     def discard_after(self, step: int) -> None:
@@ -104,7 +101,7 @@ class StepSet:
         return sum(map(len, self._ranges))
 
 
-class Recent(OrderedDict[K, V]):
+class Recent[K, V](OrderedDict[K, V]):
     """A dictionary that keeps its newest MAX_RECENT keys."""
 
     def __setitem__(self, key: K, value: V) -> None:

@@ -8,7 +8,7 @@ import json
 from collections import deque
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from torchtitan_rl_ft.base.events import json_text
 from torchtitan_rl_ft.base.events.parts import STRIDE, LogPart, parts_of
@@ -20,15 +20,13 @@ BLOCK_BYTES = 2**17
 GAP = "gap"
 """The phase of the warning that a reader gets where the details of an event log begin again."""
 
-T = TypeVar("T")
-
 
 def parse_object(line: bytes) -> Any:
     value = json_text.parse(line)
     return value if isinstance(value, dict) else None
 
 
-class JsonlTail(Generic[T]):
+class JsonlTail[T]:
     """Returns the complete lines appended since the last read. The file need not exist yet.
     It may be an event log with several parts (parts.py)."""
 

@@ -4,20 +4,17 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Mapping
-from typing import TypeVar
 
 from torchtitan_rl_ft.base.events import jsonl
 from torchtitan_rl_ft.base.events import types as ev
 from torchtitan_rl_ft.base.events.bounded import Recent
 from torchtitan_rl_ft.base.events.outage import Outage
 
-T = TypeVar("T")
-
 ROUTINE_DROPS = ("filtered", "too_long")
 """Kinds of drops that no fault causes."""
 
 
-def without_step(by_step: Mapping[int, T], step: int) -> dict[int, T]:
+def without_step[T](by_step: Mapping[int, T], step: int) -> dict[int, T]:
     """When the batch of `step` is dropped, each later batch is trained one step earlier."""
     return {s - (s > step): value for s, value in by_step.items() if s != step}
 

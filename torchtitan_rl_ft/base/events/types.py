@@ -13,7 +13,7 @@ import functools
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from enum import StrEnum
-from typing import TYPE_CHECKING, Annotated, Any, ParamSpec, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any, TypeVar
 
 import msgspec
 
@@ -22,11 +22,10 @@ from torchtitan_rl_ft.base.events.log import Event, EventSink, Kind, first_line,
 from torchtitan_rl_ft.base.exit_codes import ExitCode
 from torchtitan_rl_ft.base.run_format import from_upgrade
 
-P = ParamSpec("P")
 T = TypeVar("T")
 
 if TYPE_CHECKING:
-    Info: TypeAlias = T | None
+    type Info[T] = T | None
 else:
 
     class Info:
@@ -35,7 +34,7 @@ else:
 
 
 NAMES = "names"
-Names: TypeAlias = Annotated[T, NAMES]
+Names = Annotated[T, NAMES]  # a `type` statement would hide the mark from `get_type_hints`
 """A field whose texts are names, ids, paths or fixed words, and never quote anything."""
 
 ProcessKey = tuple[str | None, int | None]
@@ -624,7 +623,7 @@ def kind_of(struct: Callable[..., TypedEvent]) -> Kind:
 TYPES: dict[Kind, type[TypedEvent]] = {kind_of(cls): cls for cls in TypedEvent.__subclasses__()}
 
 
-def emit(
+def emit[**P](
     events: EventSink, struct: Callable[P, TypedEvent], /, *_: P.args, **fields: P.kwargs
 ) -> None:
     """Write an event with exactly these fields, which must be passed by name."""

@@ -14,11 +14,9 @@ import asyncio
 import threading
 import time
 from collections.abc import Callable, Coroutine
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from torchtitan_rl_ft.base.storage import pause
-
-T = TypeVar("T")
 
 TICK_S = 0.25
 STALL_S = 0.5
@@ -56,7 +54,7 @@ class Deadline:
         return max(at_least, self.limit_s - (now() - self._began_s))
 
 
-def run(main: Coroutine[Any, Any, T]) -> T:
+def run[T](main: Coroutine[Any, Any, T]) -> T:
     """Like `asyncio.run`, with all sleeps and timeouts on this clock."""
     with asyncio.Runner(loop_factory=_Loop) as runner:
         runner.get_loop().call_soon(watch)

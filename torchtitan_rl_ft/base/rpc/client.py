@@ -7,7 +7,7 @@ import json
 import ssl
 import threading
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol
 
 import msgspec
 
@@ -17,14 +17,13 @@ from torchtitan_rl_ft.base.storage import pause
 if TYPE_CHECKING:
     import httpx
 
-Answer = TypeVar("Answer", covariant=True)
 
 PAUSES_FROM_S = 5.0
 """A deadline of this length starts over after a pause for the storage. A caller with a shorter one
 can do without the answer."""
 
 
-class Request(Protocol[Answer]):
+class Request[Answer](Protocol):
     """The body of a POST, with its route and the type of its answer. A struct that grows with the
     model, and has only finite numbers, also sets `large = True`."""
 
@@ -132,7 +131,7 @@ class RoleClient:
         self._http.close()
 
 
-def call(client: RoleClient, request: Request[Answer], deadline_s: float) -> Answer:
+def call[Answer](client: RoleClient, request: Request[Answer], deadline_s: float) -> Answer:
     """Raises RoleUnreachable, RoleRefused."""
     body: Any = request if getattr(request, "large", False) else msgspec.to_builtins(request)
     answer = client.post(request.route, body, deadline_s=deadline_s)

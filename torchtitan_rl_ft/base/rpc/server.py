@@ -7,7 +7,7 @@ import hmac
 import json
 import logging
 from collections.abc import Awaitable, Callable, Mapping
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 from aiohttp import web
@@ -21,8 +21,6 @@ from torchtitan_rl_ft.base.rpc.limited_runner import LimitedRunner
 logger = logging.getLogger(__name__)
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
-
-T = TypeVar("T")
 
 
 class RequestError(RouteRefusal):
@@ -39,7 +37,7 @@ def require_epoch(request: web.Request) -> None:
         raise RequestError(403, "the supervisor has replaced this process")
 
 
-async def read_body(
+async def read_body[T](
     request: web.Request,
     body_type: type[T],
     check: Callable[[bytes | bytearray], None] | None = None,
@@ -57,7 +55,7 @@ async def read_body(
     return _decode(data, body_type)
 
 
-async def read_large_body(
+async def read_large_body[T](
     request: web.Request, body_type: type[T], parsers: Mapping[str, Callable[[bytes], object]]
 ) -> T:
     """Like `read_body`, but decode in a thread. `parsers` decode the JSON of some fields, and raise
@@ -86,7 +84,7 @@ async def _read(request: web.Request) -> bytes | bytearray:
     return data or b"{}"
 
 
-def _decode(data: bytes | bytearray, body_type: type[T]) -> T:
+def _decode[T](data: bytes | bytearray, body_type: type[T]) -> T:
     try:
         try:
             body = msgspec.json.decode(data)
@@ -102,7 +100,7 @@ def _decode(data: bytes | bytearray, body_type: type[T]) -> T:
         raise RequestError(400, f"invalid request: {e}") from e
 
 
-def read_query(request: web.Request, kind: type[T]) -> T:
+def read_query[T](request: web.Request, kind: type[T]) -> T:
     """Raises RequestError (400)."""
     try:
         return msgspec.convert(dict(request.query), kind, strict=False)

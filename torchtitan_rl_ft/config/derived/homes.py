@@ -10,7 +10,7 @@ import contextlib
 import hashlib
 import os
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -25,7 +25,6 @@ from torchtitan_rl_ft.config.schema.keys import load_schema
 
 CHECKPOINTS, SESSION = "checkpoint.folder", "rollout.session_id"
 _NOT_IN_RUN = ("job.dump_folder", "weights.memory_folder")
-_Job = TypeVar("_Job", bound=JobView)
 
 
 class Home(msgspec.Struct):
@@ -75,7 +74,7 @@ def _still_holds(home: Home, run: RunFolder) -> bool:
     return True
 
 
-def on_its_own(job: _Job, former: list[Home] | None = None) -> _Job:
+def on_its_own[Job: JobView](job: Job, former: list[Home] | None = None) -> Job:
     """The job with its own outputs and session in place of those of its run's `former` homes."""
     run = job.run_folder.path
     for home in former_homes(job.run_folder) if former is None else former:

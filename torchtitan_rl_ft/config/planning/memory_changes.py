@@ -6,7 +6,6 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import json
-from typing import Generic, TypeVar
 
 import msgspec
 
@@ -23,8 +22,6 @@ PAYBACK = 100
 MAX_DOUBLINGS = 3
 LONGEST_LOSS_S = 1800.0
 
-T = TypeVar("T")
-
 
 def hold_s(cost_s: float, failed_tries: int) -> float:
     """The time until the next try of an earlier setting. It doubles with each failure in a row."""
@@ -36,7 +33,7 @@ def lost_since(then_s: float, now_s: float) -> float:
     return min(max(now_s - then_s, 0.0), LONGEST_LOSS_S)
 
 
-class MemoryChanges(Generic[T]):
+class MemoryChanges[T]:
     """The records that were made under equal `conditions`: the devices, and the user's settings.
     Each writer has its own file, so none needs a lock. Methods raise OSError."""
 

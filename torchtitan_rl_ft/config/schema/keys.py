@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from functools import cache
 from importlib.metadata import entry_points
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -39,8 +39,6 @@ ENTRY_POINT_GROUP = "torchtitan_rl_ft.sections"
 """`name = "module:Dataclass"` entries of this group add sections."""
 
 TITAN_SNAPSHOT = Path(__file__).parents[1] / "titan_schema.json"
-
-_M = TypeVar("_M", bound=Marker)
 
 
 @dataclass(frozen=True)
@@ -125,7 +123,7 @@ class Schema:
         """The "section.key" of each key that has `flag`."""
         return [key.path for key in self.all_keys() if flag in key.markers]
 
-    def markers(self, kind: type[_M]) -> list[tuple[Key, _M]]:
+    def markers[M: Marker](self, kind: type[M]) -> list[tuple[Key, M]]:
         """Each marker of this kind, with its key."""
         return [(k, m) for k in self.all_keys() for m in k.markers if isinstance(m, kind)]
 

@@ -7,7 +7,7 @@ import random
 import socket
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 from torchtitan_rl_ft.base.events.log import Kind
 from torchtitan_rl_ft.base.host import process
@@ -16,8 +16,6 @@ from torchtitan_rl_ft.job.chaos.plan import SOURCE_OF
 from torchtitan_rl_ft.supervisor.launchers.base import PlaceLost
 from torchtitan_rl_ft.supervisor.launchers.node_calls import NodeCalls
 from torchtitan_rl_ft.task.environments.names import PLAYING, STEPPING, find
-
-T = TypeVar("T")
 
 WORKER_TITLES = {"scheduler": "sglang::scheduler", "detokenizer": "sglang::detokenizer"}
 """The process titles of SGLang's workers."""
@@ -147,7 +145,7 @@ class Targets:
     def _living(self, found: Located | None) -> Located | None:
         return found if found and self._ask(found[0], ProcessId.alive, found[1]) else None
 
-    def _ask(self, node: str, function: Callable[..., T], *args: Any) -> T | None:
+    def _ask[T](self, node: str, function: Callable[..., T], *args: Any) -> T | None:
         try:
             return self.nodes.call(node, function, *args)
         except PlaceLost:

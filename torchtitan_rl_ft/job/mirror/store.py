@@ -15,7 +15,7 @@ from contextvars import Context, ContextVar
 from dataclasses import dataclass, field
 from functools import cached_property, partial
 from pathlib import Path
-from typing import Any, BinaryIO, TypeVar
+from typing import Any, BinaryIO
 
 from torchtitan_rl_ft.base.events.log import first_line
 from torchtitan_rl_ft.base.files import fsync_dir
@@ -23,8 +23,6 @@ from torchtitan_rl_ft.config.derived.mirror import KEY, scheme_of
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.job.mirror.progress import Progress
 from torchtitan_rl_ft.reports.redaction import Redactor
-
-T = TypeVar("T")
 
 ANSWER_TIMEOUT_S = 60.0
 TRANSFER_TIMEOUT_S = 300.0
@@ -50,7 +48,7 @@ class Interrupted(Exception):
     """More urgent work has come."""
 
 
-def started(work: Callable[[], T]) -> Future[T]:
+def started[T](work: Callable[[], T]) -> Future[T]:
     """Run `work` in a thread. An executor's threads would keep the process from exiting."""
     future: Future[T] = Future()
 
@@ -234,10 +232,10 @@ class Store:
 
     # Time limits ------------------------------------------------------------------------
 
-    def _call(self, request: Callable[[], T], limit_s: float) -> T:
+    def _call[T](self, request: Callable[[], T], limit_s: float) -> T:
         return self._result(self._start(request), limit_s)
 
-    def _each(self, requests: Iterable[Callable[[], T]]) -> Iterator[T]:
+    def _each[T](self, requests: Iterable[Callable[[], T]]) -> Iterator[T]:
         running: deque[Future[T]] = deque()
         for request in requests:
             running.append(self._start(request))
@@ -246,14 +244,14 @@ class Store:
         while running:
             yield self._result(running.popleft(), TRANSFER_TIMEOUT_S)
 
-    def _start(self, request: Callable[[], T]) -> Future[T]:
+    def _start[T](self, request: Callable[[], T]) -> Future[T]:
         if not self._threads.acquire(blocking=False):
             raise MirrorError(f"the mirror {self.url} has not answered {MAX_THREADS} requests")
         future = started(request)
         future.add_done_callback(lambda _: self._threads.release())
         return future
 
-    def _result(self, future: Future[T], limit_s: float, transfer: _Transfer | None = None) -> T:
+    def _result[T](self, future: Future[T], limit_s: float, transfer: _Transfer | None = None) -> T:
         began_s = time.monotonic()
         while not (done := wait([future], CHECK_S).done):
             self.check()

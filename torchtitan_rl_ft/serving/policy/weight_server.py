@@ -9,7 +9,7 @@ import socket
 from collections.abc import Callable, Container, Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 from torchtitan_rl_ft.base.concurrency.changes import Changes
 from torchtitan_rl_ft.base.concurrency.tasks import race
@@ -39,8 +39,6 @@ START_LIMIT_S = 120.0
 PING_S = 2.0
 SILENT_LIMIT_S = 15.0
 EXIT_GRACE_S = 0.2
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True)
@@ -198,7 +196,7 @@ class WeightServer(Sidecar):
 
     # Requests -------------------------------------------------------------------------------
 
-    async def call(self, request: Request, answer: type[T], timeout_s: float) -> T:
+    async def call[T](self, request: Request, answer: type[T], timeout_s: float) -> T:
         """Restart the server if it times out or has an internal error. Raises ServerError."""
         if (client := self.client) is None:
             raise ServerError(f"{self.name} is down{self._gone and f': {self._gone}'}")
@@ -212,7 +210,7 @@ class WeightServer(Sidecar):
         self.answered_s = clock.now()
         return result
 
-    async def call_across_restarts(
+    async def call_across_restarts[T](
         self, make_request: Callable[[], Request], answer: type[T], timeout_s: float
     ) -> T:
         """Like `call`, but wait for the server to be up, and repeat the request with each new

@@ -15,11 +15,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import Generic, TypeVar
 
 from torchtitan_rl_ft.config.planning.sample_costs import MAX_PREFILL, prefill_cost
-
-T = TypeVar("T")
 
 IMBALANCE = 1.25
 """Samples leave an engine only if its load is more than this many times that of the target, or
@@ -90,7 +87,7 @@ class EngineLoad:
 
 
 @dataclass(eq=False, slots=True)
-class Movable(Generic[T]):
+class Movable[T]:
     """A candidate for a move: one running sample, or all samples of one queued attempt."""
 
     what: T
@@ -119,7 +116,7 @@ class Movable(Generic[T]):
         return gain > delay and prefill <= MAX_PREFILL * relief
 
 
-def plan_moves(
+def plan_moves[T](
     engines: Sequence[EngineLoad], movables_of: Callable[[int], Sequence[Movable[T]]]
 ) -> Iterator[tuple[Movable[T], int]]:
     """Yield the moves that even out the `engines`, each as (samples, slot of the target).

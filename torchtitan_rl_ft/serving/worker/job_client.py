@@ -8,7 +8,6 @@ import re
 import socket
 import urllib.request
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 import aiohttp
 import msgspec
@@ -23,8 +22,6 @@ from torchtitan_rl_ft.serving.joining import messages as m
 from torchtitan_rl_ft.serving.joining.link import MAX_MESSAGE_BYTES, Link
 from torchtitan_rl_ft.serving.joining.ticket import Ticket
 from torchtitan_rl_ft.weights.manifest import Manifest, decode_manifest
-
-T = TypeVar("T")
 
 RETRY_S = 0.5
 CONNECT_S = 10.0
@@ -115,7 +112,7 @@ class JobClient:
 
         return await self._patiently(get)
 
-    async def _patiently(self, request: Callable[[], Awaitable[T]]) -> T:
+    async def _patiently[T](self, request: Callable[[], Awaitable[T]]) -> T:
         while True:
             try:
                 answer = await request()

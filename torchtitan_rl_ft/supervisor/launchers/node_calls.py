@@ -4,13 +4,11 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from torchtitan_rl_ft.config.sections.cluster import ClusterSection
 from torchtitan_rl_ft.supervisor.launchers.base import PlaceLost
 from torchtitan_rl_ft.supervisor.launchers.node_health import Node
-
-T = TypeVar("T")
 
 CALL_S = 10.0
 """For Ray to start a worker and for the function to run, on top of `cluster.node_timeout_s`."""
@@ -40,7 +38,7 @@ class NodeCalls:
         ray_cluster.connect(cluster.address)
         return cls(ray_cluster, CALL_S + cluster.node_timeout_s)
 
-    def call(self, name: str, function: Callable[..., T], *args: Any) -> T:
+    def call[T](self, name: str, function: Callable[..., T], *args: Any) -> T:
         """Run `function` on the named node, or here if the name is empty. Blocks, so it must not be
         called in an event loop. Raises PlaceLost, and what `function` raises."""
         if not name:

@@ -8,14 +8,12 @@ import tempfile
 import time
 from collections.abc import Generator
 from pathlib import Path
-from typing import IO, TypeVar
+from typing import IO
 
 import msgspec
 import xxhash
 
 from torchtitan_rl_ft.base.home import cache_home
-
-T = TypeVar("T")
 
 KEEP_UNUSED_S = 14 * 24 * 3600
 _VALUE = ".value"
@@ -53,7 +51,7 @@ def remember(request: object, value: object) -> None:
         os.replace(out.name, cache_path(request, _VALUE))
 
 
-def recall(request: object, kind: type[T]) -> T | None:
+def recall[T](request: object, kind: type[T]) -> T | None:
     """What `remember` has cached, or None if that is missing or damaged."""
     path = cache_path(request, _VALUE)
     with contextlib.suppress(OSError, msgspec.DecodeError):

@@ -12,12 +12,10 @@ import warnings
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
-from typing import TypeVar
 
 from torchtitan_rl_ft.base.limits import MAX_PIXELS
 from torchtitan_rl_ft.task.data.records import DataError
 
-T = TypeVar("T")
 Size = tuple[int, int]
 
 THREAD_FROM_BYTES = 8 << 10
@@ -39,7 +37,7 @@ class ImageChecks:
         self._stack = contextlib.ExitStack()
         self._threads: ThreadPoolExecutor | None = None
 
-    def settled(self, scan: Callable[[], T]) -> T:
+    def settled[T](self, scan: Callable[[], T]) -> T:
         """The result or the DataError of the first `scan` to which `size` has told the truth."""
         with self._stack:
             while True:

@@ -16,7 +16,7 @@ import shutil
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from torchtitan_rl_ft.base.concurrency.repeats import Once, doubling
 from torchtitan_rl_ft.base.concurrency.tasks import wait_up_to
@@ -62,7 +62,6 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 START_TIMEOUT_S = 300.0
 """The time limit for importing or constructing an environment, unless `environment.timeout_s` is

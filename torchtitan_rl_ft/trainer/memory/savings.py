@@ -24,7 +24,7 @@ import os
 import time
 from collections.abc import Callable
 from dataclasses import replace
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 
@@ -62,7 +62,6 @@ from torchtitan_rl_ft.trainer.titan import FullAC
 
 logger = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 KEYS = (
     "activation_checkpoint.mode",
@@ -144,7 +143,7 @@ class MemorySaver:
                 _wait(link.broadcast(min(shortage.next_try_s - time.time(), LONGEST_WAIT_S)))
         self._committed_s, self._passes_began_s = clock.now(), None
 
-    def run(self, micro_batch: MicroBatch, batcher: MicroBatcher, compute: Callable[[], T]) -> T:
+    def run[T](self, micro_batch: MicroBatch, batcher: MicroBatcher, compute: Callable[[], T]) -> T:
         """Run a pass over `micro_batch`. Raises PassTooLarge, after dropping all gradients, and
         Preempted during a wait."""
         tokens = micro_batch.n_tokens or micro_batch.input_BS.shape[1]

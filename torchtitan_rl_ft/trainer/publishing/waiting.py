@@ -5,17 +5,14 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future, wait
-from typing import TypeVar
 
 from torchtitan_rl_ft.base.liveness import progress
 from torchtitan_rl_ft.trainer.group_link import GroupLink
 
 POLL_S = 0.5
 
-T = TypeVar("T")
 
-
-def ask_slowly(
+def ask_slowly[T](
     link: GroupLink,
     call: Callable[[], T],
     on_progress: Callable[[], None],

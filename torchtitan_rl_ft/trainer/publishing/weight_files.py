@@ -12,7 +12,7 @@ import os
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import TypeVar, cast
+from typing import cast
 
 import torch
 
@@ -31,8 +31,6 @@ from torchtitan_rl_ft.weights.shard_writer import (
     store_shards,
 )
 from torchtitan_rl_ft.weights.shards import ShardPlan
-
-T = TypeVar("T")
 
 
 class WeightFiles:
@@ -104,7 +102,7 @@ class GroupWriter:
     link: GroupLink
     errors: tuple[type[Exception], ...] = (NonFiniteWeights, OSError)
 
-    def on_all(self, work: Callable[[], T]) -> T:
+    def on_all[T](self, work: Callable[[], T]) -> T:
         """Run `work` on every rank, and return its result."""
         result = error = None
         try:
@@ -117,7 +115,7 @@ class GroupWriter:
                 raise error if error and rank == self.link.rank else reported
         return cast("T", result)
 
-    def on_leader(self, work: Callable[[], T]) -> T:
+    def on_leader[T](self, work: Callable[[], T]) -> T:
         """Run `work` on rank 0, and return its result on all ranks."""
         return self.link.broadcast(self.on_all(work if self.link.is_leader else lambda: None))
 

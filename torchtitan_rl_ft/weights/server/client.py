@@ -4,15 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import math
-from typing import TypeVar
 
 import aiohttp
 import msgspec
 
 from torchtitan_rl_ft.weights.manifest import Manifest
 from torchtitan_rl_ft.weights.server import messages as m
-
-T = TypeVar("T")
 
 
 class ServerError(Exception):
@@ -28,7 +25,7 @@ class ServerClient:
         self.http, self.url = http, url
         self.headers = {"Authorization": f"Bearer {secret}"}
 
-    async def call(self, request: m.Request, answer: type[T], timeout_s: float) -> T:
+    async def call[T](self, request: m.Request, answer: type[T], timeout_s: float) -> T:
         """Sends the request's manifest only if the server lacks it. Does not retry after a failure.
         `timeout_s` may be infinite. Raises ServerError."""
         if isinstance(request, m.Commit | m.Receive) and isinstance(request.manifest, Manifest):
@@ -47,7 +44,7 @@ class ServerClient:
         route = m.MANIFEST_ROUTE.format(digest=manifest.digest)
         await self._post(route, manifest.to_bytes(), dict, timeout_s)
 
-    async def _post(self, route: str, data: bytes, answer: type[T], timeout_s: float) -> T:
+    async def _post[T](self, route: str, data: bytes, answer: type[T], timeout_s: float) -> T:
         try:
             async with self.http.post(
                 self.url + route,

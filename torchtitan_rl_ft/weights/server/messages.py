@@ -8,7 +8,7 @@ digits, as those of a `Receive` may be.
 
 from __future__ import annotations
 
-from typing import Annotated, Any, ClassVar, NamedTuple, TypeVar
+from typing import Annotated, Any, ClassVar, NamedTuple
 
 import msgspec
 
@@ -34,8 +34,6 @@ Nothing was written, and nothing will be."""
 
 LARGE_BYTES = 1 << 20
 """A larger message is decoded in a thread."""
-
-T = TypeVar("T")
 
 
 class Copy(msgspec.Struct):
@@ -185,7 +183,7 @@ def encode_answer(answer: Any) -> bytes:
     return msgspec.json.encode(answer, enc_hook=ChunkSet.hex)
 
 
-def decode_answer(body: bytes, kind: type[T]) -> T:
+def decode_answer[T](body: bytes, kind: type[T]) -> T:
     """Raises msgspec.DecodeError."""
     return msgspec.json.decode(body, type=kind, dec_hook=lambda _, chunks: _chunk_set(chunks))
 

@@ -10,7 +10,7 @@ import sys
 import time
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from torchtitan_rl_ft.base.events.jsonl import JsonlTail
 from torchtitan_rl_ft.base.events.metric_rows import Row, committed_rows, read_metrics
@@ -23,9 +23,6 @@ from torchtitan_rl_ft.cli.commands.smoke.layout import BASE_FILE, WAIT_S
 COMMAND = (sys.executable, "-m", "torchtitan_rl_ft")
 
 _POLL_S = 0.1
-
-E = TypeVar("E", bound=TypedEvent)
-T = TypeVar("T")
 
 
 class SmokeJobFailed(Exception):
@@ -68,7 +65,7 @@ class SmokeJob:
             last = (done.stderr or done.stdout).strip().rpartition("\n")[2]
             raise SmokeJobFailed(f"`torchtitan {arguments[0]}` failed: {last}")
 
-    def events(self, kind: type[E], after: float = 0.0) -> list[E]:
+    def events[E: TypedEvent](self, kind: type[E], after: float = 0.0) -> list[E]:
         """The events of a kind that came after a time of the monotonic clock."""
         self._events += self._tail.read()
         return [e for e in self._events if isinstance(e, kind) and e.mono_s > after]
@@ -76,7 +73,7 @@ class SmokeJob:
     def metrics(self) -> list[Row]:
         return committed_rows(read_metrics(self.run.metrics))
 
-    def wait_event(
+    def wait_event[E: TypedEvent](
         self, kind: type[E], what: str, after: float, where: Callable[[E], bool] = lambda e: True
     ) -> E:
         return self.wait(lambda: next(filter(where, self.events(kind, after)), None), what)
@@ -90,7 +87,7 @@ class SmokeJob:
         assert child is not None
         self.wait(lambda: child.returncode == expected, f"exit code {expected}")
 
-    def wait(self, find: Callable[[], T | None], what: str) -> T:
+    def wait[T](self, find: Callable[[], T | None], what: str) -> T:
         """Poll until `find` returns something true. Raises JobFailed."""
         assert self._child is not None
         deadline = time.monotonic() + WAIT_S
