@@ -32,13 +32,11 @@ Each case is added to --out when it ends, and the others in that file stay.
 from __future__ import annotations
 
 import argparse
-import os
 import sys
-import tempfile
+from collections.abc import Iterator
 from pathlib import Path
 
 from benchmarks import report
-from benchmarks.common import provenance
 from benchmarks.gpu_faults import cases, figures
 from benchmarks.gpu_step import loads
 
@@ -53,36 +51,19 @@ def main() -> int:
     used = gpus.visible_gpus()[: args.gpus]
     names = args.loads or (["tiny"] if args.quick else figures.MEASURED)
     chosen = args.cases or (QUICK_CASES if args.quick else figures.CASES)
-    if min(args.steps, args.warm_up, args.gpus) < 1:
-        parser.error("--steps, --warm-up and --gpus must be at least 1")
+    if args.gpus < 1:
+        parser.error("--gpus must be at least 1")
     if not used and set(names) != {"tiny"}:
         parser.error("no GPU is visible: only --quick runs without one")
-    if malformed := [key for key in args.set if "=" not in key]:
-        parser.error(f"--set takes SECTION.KEY=VALUE, not {malformed[0]!r}")
-    if args.folder and (taken := [name for name in names if (args.folder / name).exists()]):
-        parser.error(f"{args.folder / taken[0]} exists: name a new --folder")
-    try:
-        parts = report.stored_parts(args.out)
-    except ValueError as e:
-        parser.error(str(e))
+    parts = loads.stored_parts(parser, args, names)
 
-    os.environ.update(gpus.only(used))
-    origin = dict(provenance.of_this_run())
-    if used:
-        origin["hardware"] = f"{len(used)} x {used[0].name} with {origin['hardware']}"
-    models = loads.provide_models(names, args.models.resolve())
-    with tempfile.TemporaryDirectory() as scratch:
-        for name in names:
-            folder = Path(args.folder or scratch, name).resolve()
-            task = loads.Task(name, str(models[name]), str(folder), args.steps, bool(used))
-            for case, part in cases.measure(task, chosen, args.warm_up, args.set):
-                parts[f"{name}/{case}"] = part | {"keys": args.set, "provenance": origin}
-                print(figures.line(f"{name}/{case}", part), flush=True)
-                if args.out:
-                    aims = report.aims_json(figures.aims(parts))
-                    report.store(args.out, {"figures": {"parts": parts}, "aims": aims})
-    found = {"parts": parts}
-    return report.finish("gpu_faults", found, figures.aims(parts), verify=args.verify, out=args.out)
+    def measure(task: loads.Task) -> Iterator[tuple[str, loads.Part]]:
+        for case, part in cases.measure(task, chosen, args.warm_up, args.set):
+            yield case, part | {"keys": args.set}
+
+    return loads.measure_all(
+        "gpu_faults", args, names, used, parts, figures=figures, measure=measure
+    )
 
 
 def _parser() -> argparse.ArgumentParser:

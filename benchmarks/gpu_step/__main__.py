@@ -32,14 +32,11 @@ from __future__ import annotations
 
 import argparse
 import contextlib
-import os
 import sys
-import tempfile
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from benchmarks import report
-from benchmarks.common import provenance
 from benchmarks.gpu_step import figures, loads, our_side, plain_side
 from benchmarks.gpu_step.figures import LIGER, OURS, PLAIN, SIDES, Part
 
@@ -56,35 +53,16 @@ def main() -> int:
         parser.error("no GPU is visible: only --quick runs without one, and not the side liger")
     if LIGER in sides and PLAIN not in sides:
         parser.error("the side liger trains on the plain loop's batch: add plain to --sides")
-    if min(args.steps, args.warm_up) < 1:
-        parser.error("--steps and --warm-up must be at least 1")
-    if malformed := [key for key in args.set if "=" not in key]:
-        parser.error(f"--set takes SECTION.KEY=VALUE, not {malformed[0]!r}")
-    if args.folder and (used := [name for name in names if (args.folder / name).exists()]):
-        parser.error(f"{args.folder / used[0]} exists: name a new --folder")
+    parts = loads.stored_parts(parser, args, names)
     try:
-        parts = report.stored_parts(args.out)
         libraries = plain_side.libraries() if PLAIN in sides else None
     except ValueError as e:
         parser.error(str(e))
 
-    os.environ.update(gpus.only(gpu))
-    origin = dict(provenance.of_this_run())
-    if gpu:
-        origin["hardware"] = f"one {gpu[0].name} with {origin['hardware']}"
-    models = loads.provide_models(names, args.models.resolve())
-    with tempfile.TemporaryDirectory() as scratch:
-        for name in names:
-            folder = Path(args.folder or scratch, name).resolve()
-            task = loads.Task(name, str(models[name]), str(folder), args.steps, bool(gpu))
-            for side, part in _measure(task, sides, args, libraries):
-                parts[f"{name}/{side}"] = part | {"provenance": origin}
-                print(figures.line(f"{name}/{side}", part), flush=True)
-                if args.out:
-                    aims = report.aims_json(figures.aims(parts))
-                    report.store(args.out, {"figures": {"parts": parts}, "aims": aims})
-    found = {"parts": parts}
-    return report.finish("gpu_step", found, figures.aims(parts), verify=args.verify, out=args.out)
+    def measure(task: loads.Task) -> Iterator[tuple[str, Part]]:
+        return _measure(task, sides, args, libraries)
+
+    return loads.measure_all("gpu_step", args, names, gpu, parts, figures=figures, measure=measure)
 
 
 def _parser() -> argparse.ArgumentParser:

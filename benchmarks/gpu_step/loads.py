@@ -1,18 +1,25 @@
-"""What all sides train: the models, the prompts and the sizes of a batch."""
+"""What all sides train: the models, the prompts and the sizes of a batch. Also the loop
+over these loads, which benchmarks.gpu_faults shares."""
 
 from __future__ import annotations
 
+import argparse
+import os
 import random
 import subprocess
 import sys
-from collections.abc import Sequence
+import tempfile
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
-from typing import NamedTuple
+from types import ModuleType
+from typing import Any, NamedTuple
 
-from benchmarks import ROOT
+from benchmarks import ROOT, report
+from benchmarks.common import provenance
 from benchmarks.versus_trl import install
 
 from examples.make_destinations import CITIES
+from torchtitan_rl_ft.base.host import gpus
 
 PRETRAINED = "HuggingFaceTB/SmolLM2-135M-Instruct"
 """The random models have its tokenizer too."""
@@ -20,6 +27,9 @@ PRETRAINED = "HuggingFaceTB/SmolLM2-135M-Instruct"
 MODELS = install.default_folder({"random": "qwen3"})
 
 LEARNING_RATE = 1e-6
+
+Part = dict[str, Any]
+"""What one side or case has measured for one load."""
 
 
 class Load(NamedTuple):
@@ -91,3 +101,56 @@ def provide_models(names: Sequence[str], folder: Path) -> dict[str, Path]:
         command = ["-m", "benchmarks.gpu_step.random_model", str(pretrained), str(folder), *missing]
         subprocess.run([sys.executable, *command], cwd=ROOT, check=True)
     return {name: folder / size if size else pretrained for name, size in sizes.items()}
+
+
+def stored_parts(
+    parser: argparse.ArgumentParser, args: argparse.Namespace, names: Sequence[str]
+) -> dict[str, Part]:
+    """Check the options that all benchmarks of these loads have, and return what --out holds."""
+    if min(args.steps, args.warm_up) < 1:
+        parser.error("--steps and --warm-up must be at least 1")
+    for key in args.set:
+        if "=" not in key:
+            parser.error(f"--set takes SECTION.KEY=VALUE, not {key!r}")
+    for name in names:
+        if args.folder and (args.folder / name).exists():
+            parser.error(f"{args.folder / name} exists: name a new --folder")
+    try:
+        return report.stored_parts(args.out)
+    except ValueError as e:
+        parser.error(str(e))
+
+
+def measure_all(
+    benchmark: str,
+    args: argparse.Namespace,
+    names: Sequence[str],
+    used: Sequence[gpus.Gpu],
+    parts: dict[str, Part],
+    *,
+    figures: ModuleType,
+    measure: Callable[[Task], Iterable[tuple[str, Part]]],
+) -> int:
+    """Measure the loads `names` on the GPUs `used`, and return the exit code.
+
+    Each result joins the stored `parts` in --out as soon as it is known, so that a later failure
+    does not lose it. `figures` is the benchmark's module with `line` and `aims`.
+    """
+    os.environ.update(gpus.only(used))
+    origin = dict(provenance.of_this_run())
+    if used:
+        count = "one" if len(used) == 1 else f"{len(used)} x"
+        origin["hardware"] = f"{count} {used[0].name} with {origin['hardware']}"
+    models = provide_models(names, args.models.resolve())
+    with tempfile.TemporaryDirectory() as scratch:
+        for name in names:
+            folder = Path(args.folder or scratch, name).resolve()
+            task = Task(name, str(models[name]), str(folder), args.steps, bool(used))
+            for case, part in measure(task):
+                parts[f"{name}/{case}"] = part | {"provenance": origin}
+                print(figures.line(f"{name}/{case}", part), flush=True)
+                if args.out:
+                    aims = report.aims_json(figures.aims(parts))
+                    report.store(args.out, {"figures": {"parts": parts}, "aims": aims})
+    found = {"parts": parts}
+    return report.finish(benchmark, found, figures.aims(parts), verify=args.verify, out=args.out)
