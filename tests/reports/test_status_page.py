@@ -17,7 +17,7 @@ from shown_responses import FUNCTION, HOSTILE, SHOWN, keep
 from torchtitan_rl_ft.base.events.follower import RunFollower
 from torchtitan_rl_ft.base.events.log import EventList, EventLog, Kind
 from torchtitan_rl_ft.base.events.model import RunModel
-from torchtitan_rl_ft.base.rpc import limited_runner
+from torchtitan_rl_ft.base.rpc import server as rpc_server
 from torchtitan_rl_ft.base.rpc.server import make_app
 from torchtitan_rl_ft.base.storage import pause
 from torchtitan_rl_ft.reports import status_page
@@ -321,8 +321,8 @@ async def test_a_port_in_use_is_one_warning_and_another_one(tmp_path, told):
 
 async def test_idle_connections_are_limited(resolved, told, monkeypatch):
     """Each is a file of the supervisor, which has processes to start."""
-    monkeypatch.setattr(limited_runner, "MOST_CONNECTIONS", 8)
-    monkeypatch.setattr(limited_runner, "KEEPALIVE_S", 0.3)
+    monkeypatch.setattr(rpc_server, "MOST_CONNECTIONS", 8)
+    monkeypatch.setattr(rpc_server, "KEEPALIVE_S", 0.3)
     async with served(resolved, follower_of(resolved), told) as url:
         address = ("127.0.0.1", int(url.rpartition(":")[2]))
         idle = [await asyncio.open_connection(*address) for _ in range(40)]

@@ -11,16 +11,20 @@ from typing import Any
 
 from torchtitan_rl_ft.base.events.accounts import Ettr
 from torchtitan_rl_ft.base.events.episodes import EpisodeSums
-from torchtitan_rl_ft.base.events.history import FunctionRewards, RecoveryRecord, Rewards, Segment
+from torchtitan_rl_ft.base.events.history import (
+    EngineSums,
+    FunctionRewards,
+    RecoveryRecord,
+    Rewards,
+    Segment,
+)
 from torchtitan_rl_ft.base.events.log import first_line
 from torchtitan_rl_ft.base.events.model import STAGE, RunModel
 from torchtitan_rl_ft.base.events.outage import Outage
 from torchtitan_rl_ft.base.host.terminal import duration, part, printable
 from torchtitan_rl_ft.config.errors import counted
-from torchtitan_rl_ft.reports.engine_use import EngineUse
 from torchtitan_rl_ft.reports.episodes import episode_lines
 from torchtitan_rl_ft.reports.ettr_text import ettr_rows, labeled, longest_outages
-from torchtitan_rl_ft.reports.fault_count import FaultCount
 from torchtitan_rl_ft.reports.held_out import (
     Evaluation,
     ends_of,
@@ -37,6 +41,56 @@ from torchtitan_rl_ft.reports.time_lost import TimeLost
 MEAN_OF_STEPS = 5
 MAX_FAULT_LINES = 8
 LAST_RECOVERIES = 3
+
+
+@dataclass(frozen=True)
+class EngineUse:
+    """How well a run has used its engines."""
+
+    idle_fraction: float
+    moved_samples: int
+    reprefilled_tokens: int
+
+    @classmethod
+    def of(cls, sums: EngineSums) -> EngineUse | None:
+        """None if no step has these metrics."""
+        generation_s = sums.total("generation_s")
+        if not generation_s:
+            return None
+        moved, reprefilled = sums.total("moved_samples"), sums.total("reprefilled_tokens")
+        return cls(sums.total("idle_s") / generation_s, int(moved), int(reprefilled))
+
+    def text(self) -> str:
+        return (
+            f"{100 * self.idle_fraction:.0f} % idle during generation; samples moved: "
+            f"{self.moved_samples:,}; tokens prefilled again: {self.reprefilled_tokens:,}"
+        )
+
+
+@dataclass(frozen=True)
+class FaultCount:
+    """The faults that a run has survived, and the processes that have not come back: over all run
+    segments, by role. A lost node is one fault, with the role "node"."""
+
+    survived: dict[str, int]
+    unrecovered: dict[str, int]
+
+    @classmethod
+    def of(cls, model: RunModel) -> FaultCount:
+        survived, unrecovered = (model.faults.by_role(recovered=r) for r in (True, False))
+        return cls(dict(survived.most_common()), dict(unrecovered.most_common()))
+
+    def __bool__(self) -> bool:
+        return bool(self.survived or self.unrecovered)
+
+    def text(self) -> str:
+        counts = (("survived", self.survived), ("not recovered", self.unrecovered))
+        parts = [
+            f"{sum(by_role.values())} {state} ({', '.join(f'{r} {n}' for r, n in by_role.items())})"
+            for state, by_role in counts
+            if by_role
+        ]
+        return ", ".join(parts) or "none"
 
 
 @dataclass(frozen=True)
@@ -143,7 +197,8 @@ def summarise(
     last = model.segments[-1] if model.segments else Segment()
     dumps = [last.dumps[step] for step in sorted(last.dumps)]
     # If this job trains nothing, any metrics in the folder are an earlier job's.
-    if steps := model.metrics.get("step", 0) if model.job.groups else 0:
+    steps = model.metrics.get("step", 0) if model.job.groups else 0
+    if steps:
         reward_steps, rewards = list(model.rewards.steps), list(model.rewards.values)
         functions = model.functions
     else:
@@ -374,7 +429,8 @@ def _dropped_text(summary: Summary) -> str:
 
 
 def _faults_text(summary: Summary) -> str:
-    if not (n := summary.heals_without_restart):
+    n = summary.heals_without_restart
+    if not n:
         return summary.fault_count.text()
     heals = f"{n} {'heal' if n == 1 else 'heals'} without a restart"
     return f"{summary.fault_count.text()}; {heals}" if summary.fault_count else heals

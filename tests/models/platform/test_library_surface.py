@@ -46,7 +46,7 @@ models.platform.packed_attention:BlockwiseAttention forward
 reports.prometheus:_One collect
 task.rewards.lazy_images:LazyImage __eq__ load
 base.rpc.json_body:JsonBody decode write
-base.rpc.limited_runner:LimitedRunner server
+base.rpc.server:LimitedRunner server
 trainer.checkpoint.manager:RLCheckpointManager.Config __post_init__
 trainer.checkpoint.manager:RLCheckpointManager dcp_load _find_load_step _states_to_load
     _create_checkpoint_id _should_save _save dcp_save _purge_stale_checkpoints _close

@@ -7,7 +7,7 @@ import hmac
 import json
 import logging
 from collections.abc import Awaitable, Callable, Mapping
-from typing import Any
+from typing import Any, cast, override
 
 import msgspec
 from aiohttp import web
@@ -16,11 +16,16 @@ from torchtitan_rl_ft.base.concurrency.fairness import turn
 from torchtitan_rl_ft.base.limits import BODY_TOO_LARGE, MAX_BODY_BYTES
 from torchtitan_rl_ft.base.liveness import epochs
 from torchtitan_rl_ft.base.rpc import RouteRefusal
-from torchtitan_rl_ft.base.rpc.limited_runner import LimitedRunner
 
 logger = logging.getLogger(__name__)
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
+
+MOST_CONNECTIONS = 128
+"""Per server. Further connections are closed at once, to leave the process file descriptors."""
+
+KEEPALIVE_S = 15.0
+"""An idle connection is closed after this time; aiohttp's default is an hour."""
 
 
 class RequestError(RouteRefusal):
@@ -33,7 +38,8 @@ class RequestError(RouteRefusal):
 
 def require_epoch(request: web.Request) -> None:
     """Raises RequestError (403) if the sender has an epoch that is no longer valid."""
-    if (epoch := request.headers.get(epochs.EPOCH_HEADER)) and not epochs.is_valid(epoch):
+    epoch = request.headers.get(epochs.EPOCH_HEADER)
+    if epoch and not epochs.is_valid(epoch):
         raise RequestError(403, "the supervisor has replaced this process")
 
 
@@ -162,3 +168,32 @@ async def start(
     await site.start()
     bound = runner.addresses[0][1]
     return f"http://{host}:{bound}", runner
+
+
+class LimitedRunner(web.AppRunner):
+    """A server for unauthenticated clients, which accepts at most MOST_CONNECTIONS at a time."""
+
+    def __init__(self, app: web.Application, **more: Any) -> None:
+        super().__init__(app, keepalive_timeout=KEEPALIVE_S, **more)
+        self._most = MOST_CONNECTIONS
+
+    @property
+    @override
+    def server(self) -> web.Server | None:
+        """The protocol factory, which asyncio calls for each connection."""
+        made = super().server
+        return None if made is None else cast(web.Server, _Limited(made, self._most))
+
+
+class _Limited:
+    def __init__(self, server: web.Server, most: int) -> None:
+        self._server, self._most = server, most
+
+    def __call__(self) -> asyncio.BaseProtocol:
+        full = len(self._server.connections) >= self._most
+        return _Refused() if full else self._server()
+
+
+class _Refused(asyncio.Protocol):
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        cast(asyncio.Transport, transport).abort()

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import hashlib
+import json
 import os
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, field
 from typing import Any
 
+from torchtitan_rl_ft.base.events import evaluation_file
 from torchtitan_rl_ft.base.events.model import RunModel
 from torchtitan_rl_ft.base.run_folder import RunFolder
 from torchtitan_rl_ft.config.differences import differences
@@ -15,7 +18,6 @@ from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.markers import PER_START
 from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.schema.keys import load_schema
-from torchtitan_rl_ft.reports.comparison.prompts import prompt_digests, series_digest
 from torchtitan_rl_ft.reports.following import DETAIL_S, follower_of
 from torchtitan_rl_ft.reports.held_out import Evaluation, evaluations_of
 from torchtitan_rl_ft.reports.redaction import Redactor
@@ -121,8 +123,8 @@ def _held_out(runs: Sequence[Run]) -> list[HeldOut]:
         if not sets:
             continue
         newest = [event for segment in run.model.segments for event in segment.evaluations][-1]
-        series = series_digest(run.job.run_folder, newest.series)
-        digests = prompt_digests(run.job, newest.step, newest.series)
+        series = _series_digest(run.job.run_folder, newest.series)
+        digests = _prompt_digests(run.job, newest.step, newest.series)
         if len(newest.sets) == 1 and len(sets) == 2:  # all prompts are those of the one set
             del sets[""]
         seen: Counter[object] = Counter()  # two sets may sample the same prompts differently
@@ -133,3 +135,49 @@ def _held_out(runs: Sequence[Run]) -> list[HeldOut]:
             group.sets[run.name], group.series[run.name] = name, series
             group.evaluations[run.name] = evaluations
     return sorted(found.values(), key=lambda group: -len(group.sets))
+
+
+def _series_digest(folder: RunFolder, series: int) -> str | None:
+    """Stands for the prompts, the reward's code and the settings of a series of evaluations. Equal
+    digests prove that all these are equal. Other releases may have computed it differently."""
+    path = folder.path / evaluation_file.SERIES_FILE
+    try:
+        digest = json.loads(path.read_bytes())["digests"][series]
+    except (OSError, ValueError, LookupError, TypeError):
+        return None
+    return digest if isinstance(digest, str) and len(digest) == 64 else None
+
+
+def _prompt_digests(job: Resolved, step: int, series: int) -> dict[str, str]:
+    """A digest of the questions and reference answers in each set of one evaluation, in any order
+    and without the model's chat template. The empty name is that of all sets together.
+
+    A set is left out if the file is lost, or if its questions do not tell its prompts apart.
+    """
+    sets: dict[str, list[bytes]] = defaultdict(list)
+    try:
+        with open(job.run_folder.evaluation(step), "rb") as file:
+            if evaluation_file.figures(file).get("series", 0) != series:
+                return {}
+            for each in evaluation_file.answers(file):
+                if not each.get("sample"):
+                    sets[each.get("set", "")].append(_digest([each["question"], each["answer"]]))
+    except (OSError, ValueError, LookupError, TypeError, AttributeError):
+        return {}
+    known = {name: rows for name, rows in sets.items() if len(set(rows)) == len(rows)}
+    if sets and len(known) == len(sets):
+        known[""] = [row for rows in sets.values() for row in rows]
+    # An environment makes the task out of a row.
+    config, tasks = job.sections, {}
+    for table in config.data.evaluation_sets:
+        own = config.of_set(table.data_set).environment
+        tasks[table.name] = _digest([own.agent or own.factory or own.tools, own.options])
+    of_all = b"".join(sorted(set(tasks.values())))
+    return {
+        name: hashlib.sha256(b"".join([tasks.get(name, of_all), *sorted(rows)])).hexdigest()
+        for name, rows in known.items()
+    }
+
+
+def _digest(value: Any) -> bytes:
+    return hashlib.sha256(json.dumps(value, sort_keys=True).encode()).digest()

@@ -18,7 +18,7 @@ from torchtitan_rl_ft.base.concurrency.tasks import in_background
 from torchtitan_rl_ft.base.rpc.server import RequestError
 from torchtitan_rl_ft.weights.chunk_stream import CHUNKS_ROUTE
 from torchtitan_rl_ft.weights.image import WEIGHTS_FILE
-from torchtitan_rl_ft.weights.manifest import Manifest
+from torchtitan_rl_ft.weights.manifest import Manifest, WeightsInvalid, decode_manifest
 from torchtitan_rl_ft.weights.proof import EngineLayout, derive_proof
 from torchtitan_rl_ft.weights.server import agent
 from torchtitan_rl_ft.weights.server import messages as m
@@ -26,11 +26,14 @@ from torchtitan_rl_ft.weights.server.chunk_source import ChunkSource
 from torchtitan_rl_ft.weights.server.client import ServerClient
 from torchtitan_rl_ft.weights.server.kept_patches import KeptPatches
 from torchtitan_rl_ft.weights.server.launch import ServerSettings
-from torchtitan_rl_ft.weights.server.manifests import Manifests
 from torchtitan_rl_ft.weights.server.puller import Puller
 from torchtitan_rl_ft.weights.server.receiver import Receiver
 from torchtitan_rl_ft.weights.server.sender import Sender
 from torchtitan_rl_ft.weights.server.store import Buffer, Store, UnknownBuffer
+
+KEPT_MANIFESTS = 3
+"""Of those that were posted last: the served version, the next, and a rival's. The manifests of the
+store's copies are always known."""
 
 
 class WeightServerApp:
@@ -80,7 +83,8 @@ class WeightServerApp:
 
     async def _handle(self, kind: Any, request: web.Request) -> web.Response:
         try:
-            if len(body := await request.read()) > m.LARGE_BYTES:
+            body = await request.read()
+            if len(body) > m.LARGE_BYTES:
                 message = await asyncio.to_thread(msgspec.json.decode, body, type=kind)
             else:
                 message = msgspec.json.decode(body, type=kind)
@@ -163,7 +167,8 @@ class WeightServerApp:
         async with self._receiving:
             buffer = await asyncio.to_thread(prepare)
             await self._release_removed()
-            if no_memory := await asyncio.to_thread(store.allocate, buffer):
+            no_memory = await asyncio.to_thread(store.allocate, buffer)
+            if no_memory:
                 return buffer.describe(no_memory)
             # A chunk that it holds is not verified again, so no sender may overwrite it.
             request.chunks = (request.wanted - buffer.chunks).hex()
@@ -184,3 +189,44 @@ class WeightServerApp:
             raise UnknownBuffer(f"buffer {request.id} holds other weights")
         await self._sender.send(request, buffer.memory, buffer.ranges())
         return {}
+
+
+class Manifests:
+    """The manifests that the server has parsed, so that requests can name them by digest.
+
+    Lives in one event loop, and parses in a thread. The methods raise RequestError.
+    """
+
+    def __init__(self, store: Store) -> None:
+        self._store = store
+        self._posted: list[Manifest] = []
+        self._parsing = asyncio.Lock()
+
+    async def add(self, digest: str, data: bytes) -> None:
+        async with self._parsing:
+            if self._find(digest) is None:
+                manifest = await asyncio.to_thread(_parse_manifest, digest, data)
+                self._posted = [manifest, *self._posted][:KEPT_MANIFESTS]
+
+    async def resolve(self, named: Manifest | str) -> Manifest:
+        """The manifest that a request contains or names."""
+        if isinstance(named, Manifest):
+            return await asyncio.to_thread(named.prepared)
+        manifest = self._find(named)
+        if manifest is None:
+            async with self._parsing:  # it may be the one that is being parsed
+                manifest = self._find(named)
+        if manifest is None:
+            raise RequestError(m.UNKNOWN_MANIFEST, f"manifest {named} was not posted")
+        return manifest
+
+    def _find(self, digest: str) -> Manifest | None:
+        known = (*(buffer.manifest for buffer in self._store.buffers), *self._posted)
+        return next((each for each in known if each is not None and each.digest == digest), None)
+
+
+def _parse_manifest(digest: str, data: bytes) -> Manifest:
+    try:
+        return decode_manifest(data, "the body", digest)
+    except WeightsInvalid as e:
+        raise RequestError(400, str(e)) from e
