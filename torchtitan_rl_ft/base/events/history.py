@@ -7,14 +7,13 @@ import itertools
 import math
 import re
 from array import array
-from collections import Counter, defaultdict
+from collections import Counter, defaultdict, deque
 from dataclasses import dataclass
 
 from msgspec.structs import replace
 
 from torchtitan_rl_ft.base.events import types as ev
 from torchtitan_rl_ft.base.events.bounded import Durations, Recent, StepSet
-from torchtitan_rl_ft.base.events.engine_waits import EngineWaits
 from torchtitan_rl_ft.base.events.metric_rows import Row
 from torchtitan_rl_ft.base.run_format import from_upgrade
 
@@ -33,6 +32,52 @@ FUNCTION_METRIC = re.compile(rf"rewards/([^/]+)/mean|{VARIED}(.+)")
 
 SET_METRIC = re.compile(r"sets/([^/]+)/(prompts|reward/mean|accuracy)")
 """The metrics of a mixture's set that reports follow over the steps."""
+
+LOAD, PROOF, RELEASE = "engine_load", "engine_proof", "engine_release"
+
+
+class EngineWaits:
+    """The part of the trainers' wait for a batch in which the engines change weights or sides.
+
+    Covers the steps of one run segment. A rewind by more than `max_steps` starts anew.
+    """
+
+    def __init__(self, max_steps: int) -> None:
+        self._sums: deque[tuple[int, Counter[str]]] = deque(maxlen=max_steps)  # up to each step
+        self._current: Counter[str] = Counter()
+        self._waiting_since_s = math.inf
+        self._version: int | None = None
+        self._started = False
+
+    @property
+    def seconds(self) -> Counter[str]:
+        return self._sums[-1][1] if self._sums else Counter()
+
+    def add(self, event: ev.TypedEvent) -> None:
+        at_s = event.mono_s
+        match event:
+            case ev.Issue() | ev.Quorum():  # earlier loads belong to the start-up
+                self._started = True
+            case ev.Phase(role="trainer"):
+                self._waiting_since_s = at_s if event.phase == "waiting_for_batch" else math.inf
+                if event.phase == "attach":  # a new process reports only its own wait
+                    self._current.clear()
+            case ev.Install() if event.version != self._version:  # the first engine ends the wait
+                self._version, loaded_s = event.version, at_s - event.prove_ms / 1e3
+                self._count(LOAD, at_s - event.paused_ms / 1e3, loaded_s)
+                self._count(PROOF, loaded_s, at_s)
+            case ev.Memory(role="serving", phase="release", seconds=float(seconds)):
+                self._count(RELEASE, at_s - seconds, at_s)
+            case ev.Commit():
+                while self._sums and self._sums[-1][0] >= event.step:
+                    self._sums.pop()
+                self._sums.append((event.step, self.seconds + self._current))
+                self._current.clear()
+
+    def _count(self, part: str, start_s: float, end_s: float) -> None:
+        seconds = end_s - max(start_s, self._waiting_since_s)
+        if self._started and seconds > 0:
+            self._current.update({part: seconds})
 
 
 @dataclass(frozen=True)
@@ -59,7 +104,8 @@ class Rewards:
     def add(self, row: Row) -> None:
         kept = bisect.bisect_left(self.steps, row["step"])
         del self.steps[kept:], self.values[kept:]
-        if (reward := row.get(self._key)) is not None and 0 <= row["step"] < 2**32:
+        reward = row.get(self._key)
+        if reward is not None and 0 <= row["step"] < 2**32:
             self.steps.append(row["step"])
             self.values.append(reward)
 
@@ -208,7 +254,8 @@ class Segment:
     def add(self, event: ev.TypedEvent) -> None:
         at_s = event.mono_s
         self.end_s = max(self.end_s, at_s)
-        if abs(jump_s := event.wall_s - at_s - self._clock_offset_s) > WALL_JUMP_S:
+        jump_s = event.wall_s - at_s - self._clock_offset_s
+        if abs(jump_s) > WALL_JUMP_S:
             self.wall_jumps_s.append(jump_s)
             self._clock_offset_s += jump_s
         self.engine_waits.add(event)

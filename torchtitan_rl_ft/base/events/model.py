@@ -22,7 +22,6 @@ from torchtitan_rl_ft.base.events.bounded import Curve, Recent, StepSet
 from torchtitan_rl_ft.base.events.episodes import EpisodeSums, total
 from torchtitan_rl_ft.base.events.eval_trend import EvalTrend
 from torchtitan_rl_ft.base.events.faults import Faults
-from torchtitan_rl_ft.base.events.given_up import GivenUp
 from torchtitan_rl_ft.base.events.history import (
     EngineSums,
     FunctionRewards,
@@ -30,14 +29,13 @@ from torchtitan_rl_ft.base.events.history import (
     Rewards,
     Segment,
 )
-from torchtitan_rl_ft.base.events.log import UPDATING, Event, Kind
+from torchtitan_rl_ft.base.events.log import UPDATING, Event, Kind, first_line
 from torchtitan_rl_ft.base.events.metric_rows import Row
 from torchtitan_rl_ft.base.events.mirror_state import MirrorState
 from torchtitan_rl_ft.base.events.nodes import Nodes
 from torchtitan_rl_ft.base.events.order import in_order, starts_segment
 from torchtitan_rl_ft.base.events.outages import Outages
-from torchtitan_rl_ft.base.events.pace import Pace
-from torchtitan_rl_ft.base.events.processes import Processes, role_of
+from torchtitan_rl_ft.base.events.processes import Processes, reason_of, role_of
 from torchtitan_rl_ft.base.events.vitals import Vitals
 from torchtitan_rl_ft.base.events.whole_run import WholeRun
 
@@ -74,6 +72,56 @@ DROP_LABELS = {
 _PROGRESS = (ev.Accept, ev.Seal, ev.Commit, ev.Dump, ev.Eval, ev.Publish, ev.Checkpoint)
 _ROUTINE = (ev.Commit, ev.Publish, ev.Checkpoint, ev.Dump)
 _FREQUENT = (ev.Phase, ev.Issue, ev.Partial, ev.Accept, ev.Seal, ev.Begin, ev.Confirm, ev.Quorum)
+
+MAX_ERRORS = 4
+
+RECENT_STEPS = 100
+
+
+class Pace:
+    """Estimates the time left, from the mean time of a run segment's recent steps.
+
+    Evaluations and checkpoints count, because they recur. The start-up does not, nor does a step
+    with a crash or a pause for storage.
+    """
+
+    def __init__(self) -> None:
+        self._recent: deque[tuple[int, float]] = deque(maxlen=RECENT_STEPS)  # steps and seconds
+        self._done, self._done_mono_s, self._disturbed = 0, 0.0, True
+
+    def add(self, event: ev.TypedEvent, done: int) -> None:
+        """`done` is the number of finished steps after `event`."""
+        match event:
+            case ev.Exit(phase="fault") | ev.Fault(phase=ev.Symptom.STORAGE) | ev.Supersede():
+                self._disturbed = True
+            case ev.Commit() | ev.Dump() if done > self._done:
+                if not self._disturbed:
+                    self._recent.append((done - self._done, event.mono_s - self._done_mono_s))
+                self._done_mono_s, self._disturbed = event.mono_s, event.late
+        self._done = done
+
+    def time_left_s(self, total_steps: int, now_mono_s: float) -> float | None:
+        """None until a step has been timed."""
+        if not self._recent:
+            return None
+        step_s = sum(s for _, s in self._recent) / sum(steps for steps, _ in self._recent)
+        under_way_s = min(step_s, max(0.0, now_mono_s - self._done_mono_s))
+        return max(0.0, (total_steps - self._done) * step_s - under_way_s)
+
+
+class GivenUp:
+    """The samples that the job has given up, over all run segments. Errors can quote responses, so
+    only the first few are told apart."""
+
+    def __init__(self) -> None:
+        self.samples = 0
+        self.by_error: Counter[str] = Counter()
+
+    def add(self, event: ev.Unscored) -> None:
+        self.samples += event.samples
+        error = f"{first_line(event.subject)} kept failing: {reason_of(event)}"
+        if error in self.by_error or len(self.by_error) < MAX_ERRORS:
+            self.by_error[error] += event.samples
 
 
 @dataclass(frozen=True)
@@ -219,7 +267,8 @@ class RunModel:
             segment.add_row(row)
         self.metric_keys.update((key, None) for key in row if key not in self.metric_keys)
         for name, key in CURVES.items():
-            if (value := row.get(key)) is not None:
+            value = row.get(key)
+            if value is not None:
                 self.curves[name].add(row["step"], value)
 
     def _start_segment(self, event: ev.TypedEvent) -> None:
@@ -341,7 +390,8 @@ class RunModel:
 
     def measure(self) -> Measured:
         """The cost grows with the ETTR details that are kept."""
-        if (balance := self.balance()) is None:
+        balance = self.balance()
+        if balance is None:
             return Measured()
         span_s, window_s = balance.end_s - balance.start_s, self.job.ettr_window_s
         return Measured(

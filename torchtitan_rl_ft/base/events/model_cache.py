@@ -28,7 +28,7 @@ _MODULES = {
     for name in (
         *("accounts", "bounded", "delay", "history", "model", "nodes", "outage", "outage_samples"),
         *("outages", "processes", "slot_time", "slots", "tracks", "types", "whole_run"),
-        *("engine_waits", "eval_trend", "faults", "given_up", "mirror_state", "pace", "vitals"),
+        *("eval_trend", "faults", "mirror_state", "vitals"),
     )
 }
 """Their classes only hold data: none opens a file or starts a process."""
