@@ -13,7 +13,11 @@ from torchtitan_rl_ft import Judge, Prompt, cli
 from torchtitan_rl_ft.cli.api.contents import Contents
 from torchtitan_rl_ft.config.derived.plugin_spec import PluginSpec
 from torchtitan_rl_ft.config.resolve import resolve
+from torchtitan_rl_ft.job import inputs
 from torchtitan_rl_ft.job.experiment import Experiment
+from torchtitan_rl_ft.job.preflight.checks import keys
+from torchtitan_rl_ft.job.preflight.start import Start
+from torchtitan_rl_ft.job.preflight.table import Command
 from torchtitan_rl_ft.job.upgrade.mirror import experiment_of
 from torchtitan_rl_ft.job.upgrade.tables import MOVED
 from torchtitan_rl_ft.task.environments import seeding
@@ -84,3 +88,21 @@ def test_a_new_run_may_not_have_those_imports(tmp_path, monkeypatch, capsys):
     (tmp_path / "own.py").write_text(OLD_IMPORTS)
     assert cli.main(["preview", "rl_ft_debug.toml", "--rl.reward=own.py:found"]) == 2
     assert "own.py imports torchtitan_rl_ft.environments.protocol" in capsys.readouterr().err
+
+
+def test_a_resume_may_keep_those_imports_but_not_gain_them(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(keys, "holds_run", lambda job: True)
+    own, job = tmp_path / "own.py", resolve(["--rl.reward=own.py:found", "--job.dump_folder=run"])
+    job.write()
+
+    def is_refused_after(source):
+        own.write_text(source)
+        inputs.freeze(job)
+        own.write_text(OLD_IMPORTS)
+        return any(keys.moved_imports(Start(job, Command.CHECK)))
+
+    assert not is_refused_after(OLD_IMPORTS)
+    assert is_refused_after("def found(): ...")
+    monkeypatch.setattr(keys, "is_due", lambda run: True)  # its inputs may lack imported files
+    assert not is_refused_after("def found(): ...")

@@ -1,6 +1,8 @@
 """Serves three imports in the code of stored runs, which the manuals up to 0.5.0 taught.
 
-An edit of that code would make the run another experiment. A new run is refused if it has one.
+An edit of that code would make the run another experiment. Any other run is refused if it has one,
+also if it gains one on a resume.
+
 An environment's interpreter imports this module, so it must work on Python 3.10 without libraries.
 """
 
@@ -40,9 +42,10 @@ class _Finder:
 
 
 def problems(code: Sources) -> Iterator[str]:
-    """Why a new run cannot have this code."""
+    """Why a run that began with this release cannot have this code."""
     for path, source in code.files.items():
-        if moved := [module for module in MODULES if module in imports(source)]:
+        moved = [module for module in MODULES if module in imports(source)]
+        if moved:
             yield (
                 f"{path} imports {moved[0]}, which no longer exists. Import its names from the "
                 "top, as in `from torchtitan_rl_ft import Prompt, Busy, Judge`"

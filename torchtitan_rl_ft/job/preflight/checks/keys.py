@@ -9,11 +9,13 @@ from torchtitan_rl_ft.config.derived.plugin_spec import PluginSpec, reward_specs
 from torchtitan_rl_ft.config.derived.start_state import holds_run
 from torchtitan_rl_ft.config.loading.file_paths import marked_values
 from torchtitan_rl_ft.config.markers import PLUGIN
+from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.urls import refuse_urls
 from torchtitan_rl_ft.job import user_code
 from torchtitan_rl_ft.job.preflight.findings import Finding, fact, refusal, warning
 from torchtitan_rl_ft.job.preflight.start import Start
 from torchtitan_rl_ft.job.upgrade import kept_imports
+from torchtitan_rl_ft.job.upgrade.folder import is_due
 from torchtitan_rl_ft.task.plugins import objects, script_mark
 
 
@@ -35,9 +37,19 @@ def script_objects(start: Start) -> Iterator[Finding]:
 
 
 def moved_imports(start: Start) -> Iterator[Finding]:
-    """Only a run that has begun with them may use the former names of three modules."""
-    if start.plan.trains and not (start.downloads or holds_run(start.job)):
+    """Refuse the former names of three modules, unless an earlier release has run the code."""
+    if start.plan.trains and not (start.downloads or _may_have_moved_imports(start.job)):
         yield from map(refusal, kept_imports.problems(start.code or user_code.read(start.job)))
+
+
+def _may_have_moved_imports(job: Resolved) -> bool:
+    """Whether the job's run is of an earlier format, or has had such imports since it was."""
+    if not holds_run(job):
+        return False
+    if is_due(job.run_folder):
+        return True
+    last = user_code.stored(job.run_folder.latest_inputs())
+    return not last.named or any(kept_imports.problems(last))  # a download has no inputs
 
 
 def extra_rules(start: Start) -> Iterator[Finding]:
