@@ -25,10 +25,9 @@ from torchtitan_rl_ft.weights.export.writer import read_record
 def nothing_left(job: Resolved, mirrored: Manifest | None) -> bool:
     """`mirrored` is what the job's mirror holds. Raises ConfigError, OSError."""
     uploaded = mirrored and mirrored.is_complete and mirrored.tip == job.get("training.steps")
+    needs_upload = job.get("checkpoint.mirror") and not uploaded
     match JsonlTail(job.run_folder.events, parse=ev.decode_line).last(1):
-        case [ev.Run(phase="end", exit_code=0) as end] if uploaded or not job.get(
-            "checkpoint.mirror"
-        ):
+        case [ev.Run(phase="end", exit_code=0) as end] if not needs_upload:
             with contextlib.suppress(ValueError, TypeError):  # a damaged record
                 same = _has_results(job) and _is_unchanged(job, mirrored, end.wall_s)
                 return same and setup.decide_start(job) is JobStart.RESUME
@@ -41,8 +40,11 @@ def _has_results(job: Resolved) -> bool:
     token = journal.history_id(step)
     if saved != step and (job.get("checkpoint.enable") or not token):
         return False
-    for merged in [run.export] * wanted.final + [run.export_best] * wanted.best:
-        for folder in [merged] + [beside(merged)] * job.sections.lora.enabled:
+    for merged, is_wanted in ((run.export, wanted.final), (run.export_best, wanted.best)):
+        if not is_wanted:
+            continue
+        folders = [merged, beside(merged)] if job.sections.lora.enabled else [merged]
+        for folder in folders:
             record = read_record(folder) or {}
             if "files" not in record or not all((folder / f).exists() for f in record["files"]):
                 return False

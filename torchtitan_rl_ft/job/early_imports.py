@@ -24,7 +24,8 @@ def early_serving(job: Resolved) -> Generator[EarlyStart | None]:
     server on this host."""
     early = None
     with contextlib.suppress(ConfigError, OSError):  # the checks report it
-        if env := server_env(job):
+        env = server_env(job)
+        if env:
             early = EarlyStart(sglang_fork_server.__name__, env)
     with contextlib.closing(early) if early else contextlib.nullcontext():
         yield early

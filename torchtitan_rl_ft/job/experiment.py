@@ -129,7 +129,7 @@ class Experiment(msgspec.Struct):
         for group in job.sections.rollout.groups:
             if not takes_versions(group):  # a teacher or a judge
                 name = f"{GROUPS}.{group.name}"
-                found.values[name] = [*map(_digest, _places(job, group.model))]
+                found.values[name] = list(map(_digest, _places(job, group.model)))
                 found.names[name] = _names(group.model)
         for path, specs in user_code.with_libraries(job).items():
             found._add_code(path, specs, code)
@@ -144,7 +144,8 @@ class Experiment(msgspec.Struct):
             for spec in specs:
                 if not (loading.is_built_in(spec) or spec.is_object or code.named[spec.key]):
                     found.values[f"{path}.{spec.location}"] = [_digest(_installed(spec))]
-        if names := _computed(user_code.stored(job.run_folder.latest_inputs())):
+        names = _computed(user_code.stored(job.run_folder.latest_inputs()))
+        if names:
             now = Sources()
             found.code[COMPUTED] = {path: _digest(now.files[path]) for path in now.read(names)}
         return found
@@ -154,12 +155,14 @@ class Experiment(msgspec.Struct):
         value, path = job.get(key.path), key.path
         is_model = key.section == "model" or path == "lora.adapter_path"
         if not (is_model or (DATA_PATH in key.markers and journaling(job.sections.rollout))):
-            self.values[path] = [*map(_digest, _spellings(job, key))]
-        if is_model or key.table or {DATA_PATH, NODE_FOLDER} & {*key.markers}:
+            self.values[path] = list(map(_digest, _spellings(job, key)))
+        if is_model or key.table or {DATA_PATH, NODE_FOLDER} & set(key.markers):
             self.names[path] = _names(value)
         if path == decay.RATIO and job.origins[path].source is Source.CHOSEN:
             self.names[path] = [_digest(value), _digest(0.0)]  # the run may have begun without it
-        for table in job.sections.data.sets if path == "data.sets" else ():
+        if path != "data.sets":
+            return
+        for table in job.sections.data.sets:
             reward = [*map(_without_folder, reward_specs(table.reward)), table.reward_weights]
             self.values[f"rl.reward.the reward of the set {table.name}"] = [_digest(reward)]
             code = [*_code_of_set(table.own(CODE_KEYS)).items(), table.options]
@@ -181,10 +184,10 @@ class Experiment(msgspec.Struct):
         """How it differs from `earlier`. A file that has only moved does not count, nor one that
         the job with these `inputs` wrote itself."""
         ours, theirs = self.values, earlier.values
-        keys = [key for key in ours if key in theirs and {*ours[key]}.isdisjoint(theirs[key])]
+        keys = [key for key in ours if key in theirs and set(ours[key]).isdisjoint(theirs[key])]
         found = [Change(_key_of(key), key.removeprefix(_key_of(key))[1:]) for key in keys]
         for now, was in ((self.code, earlier.code), (self.settings, earlier.settings)):
-            for key in sorted((now.keys() & was.keys()) - {*keys}):
+            for key in sorted((now.keys() & was.keys()) - set(keys)):
                 names = _absent(now[key], was[key]) or _absent(was[key], now[key])
                 edited = (n for n in names if not (inputs and written_mark(n, inputs).exists()))
                 found += [Change(key, name) for name in edited]
@@ -202,8 +205,9 @@ class Experiment(msgspec.Struct):
 
     def is_certain(self, change: Change, earlier: Experiment) -> bool:
         """A job may have ended before it imported a file by a computed name."""
-        both = (self, earlier) if change.key == COMPUTED else ()
-        return all(change.code in each.code[COMPUTED] for each in both)
+        if change.key != COMPUTED:
+            return True
+        return change.code in self.code[COMPUTED] and change.code in earlier.code[COMPUTED]
 
     def is_mended_by(self, change: Change, code: Sources) -> bool:
         """Whether its job has failed in what `change` concerns. `code` is the next job's."""
@@ -232,7 +236,8 @@ def history(earlier: Resolved) -> list[Experiment]:
     last = Experiment.of(earlier, code, 0)
     found = recorded(run) or [last]
     found[-1].values = last.values | found[-1].values  # a key may have begun to count since
-    if computed := _computed(code):  # they are known only after a job has run
+    computed = _computed(code)
+    if computed:  # they are known only after a job has run
         digests = {path: _digest(code.files[path]) for path in computed}
         found[-1].code[COMPUTED] = digests | found[-1].code.get(COMPUTED, {})
     return found
@@ -241,8 +246,9 @@ def history(earlier: Resolved) -> list[Experiment]:
 def write(run: RunFolder, past: list[Experiment], own: Experiment) -> None:
     """`own` replaces those whose steps it trains again. Raises OSError."""
     kept = [each for each in past if each.after_step < own.after_step]
-    for last in past[-1:]:  # `--run-folder` names neither
-        own.file, own.script = own.file or last.file, own.script or last.script
+    if past:  # `--run-folder` names neither
+        own.file = own.file or past[-1].file
+        own.script = own.script or past[-1].script
     if kept:
         longer = msgspec.structs.replace(own, after_step=kept[-1].after_step)
         if longer == msgspec.structs.replace(kept[-1], execution=own.execution, failed=None):
@@ -252,14 +258,17 @@ def write(run: RunFolder, past: list[Experiment], own: Experiment) -> None:
 
 def note_failure(run: RunFolder, failed: list[str] | None) -> None:
     """Set `failed` for the running job. Raises ConfigError, OSError."""
-    if (found := recorded(run)) and found[-1].failed != failed:
+    found = recorded(run)
+    if found and found[-1].failed != failed:
         found[-1].failed = failed
         write_atomic(run.journal / FILE, msgspec.json.encode(found))
 
 
 def recorded(run: RunFolder) -> list[Experiment]:
     """Oldest first. Raises ConfigError, OSError."""
-    if (content := read_if_exists(path := run.journal / FILE)) is None:
+    path = run.journal / FILE
+    content = read_if_exists(path)
+    if content is None:
         return []
     try:
         return msgspec.json.decode(content, type=list[Experiment])
@@ -275,8 +284,8 @@ def _spellings(job: Resolved, key: Key) -> list[Any]:
     if value and key.path == "data.sets":
         return [[_of_set(table, journaling(job.sections.rollout)) for table in value]]
     if value and PLUGIN in key.markers:
-        return [[*map(_without_folder, reward_specs(value))]]
-    if value and isinstance(value, str) and {NODE_FOLDER, DATA_PATH} & {*key.markers}:
+        return [list(map(_without_folder, reward_specs(value)))]
+    if value and isinstance(value, str) and {NODE_FOLDER, DATA_PATH} & set(key.markers):
         return _places(job, value)
     origin = job.origins[key.path]
     return [origin.lowered_from or origin.raised_from or value]
@@ -291,11 +300,13 @@ def _of_set(table: dict[str, Any], is_recognized: bool) -> dict[str, Any]:
     }
     kept = {k: v for k, v in kept.items() if OPERATIONAL not in keys.keys[k].markers}
     kept |= _code_of_set(table)
-    return kept | {"reward": [*map(_without_folder, reward_specs(table.get("reward", "")))]}
+    return kept | {"reward": list(map(_without_folder, reward_specs(table.get("reward", ""))))}
 
 
 def _code_of_set(table: dict[str, Any]) -> dict[str, list[str]]:
-    return {k: [*map(_without_folder, reward_specs(table[k]))] for k in CODE_KEYS if table.get(k)}
+    return {
+        k: list(map(_without_folder, reward_specs(table[k]))) for k in CODE_KEYS if table.get(k)
+    }
 
 
 def _without_folder(text: str) -> str:
@@ -318,7 +329,7 @@ def _names(value: Any) -> list[str]:
         if isinstance(item, dict):
             return {name: bare(each) for name, each in item.items()}
         if isinstance(item, list):
-            return [*map(bare, item)]
+            return list(map(bare, item))
         is_path = isinstance(item, str) and (os.path.isabs(item) or os.path.exists(item))
         return Path(item).name if is_path else item
 
@@ -329,7 +340,8 @@ def _installed(spec: PluginSpec) -> bytes:
     """The source of an installed module, found without running its packages. Empty if unknown."""
     top, *rest = spec.location.split(".")
     with contextlib.suppress(ImportError, ValueError, OSError):
-        if not spec.is_file and (found := importlib.util.find_spec(top)) and found.origin:
+        found = None if spec.is_file else importlib.util.find_spec(top)
+        if found and found.origin:
             stem = Path(found.origin).parent.joinpath(*rest)
             paths = [stem / "__init__.py", Path(f"{stem}.py")] if rest else [Path(found.origin)]
             return b"".join(path.read_bytes() for path in paths if path.is_file())

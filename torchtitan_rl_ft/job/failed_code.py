@@ -34,7 +34,7 @@ def _note(job: Resolved, failed: list[str] | None) -> None:
 
 def _failed_in(job: Resolved, error: Exception) -> list[str] | None:
     """An error of a worker carries its plug-ins, and one of this process has the user's frames."""
-    errors = [*wrapped(error)]
+    errors = list(wrapped(error))
     of_workers = [e for e in errors if isinstance(e, CallsKeepFailing | WorkerRefused)]
     frames = (frame for e in errors for frame, _ in traceback.walk_tb(e.__traceback__))
     files = {frame.f_code.co_filename for frame in frames}

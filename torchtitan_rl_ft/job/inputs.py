@@ -41,7 +41,8 @@ def keep_images_of_stage(run: RunFolder) -> None:
     checkpoint is damaged, a job with later data trains this stage's batches again. Raises
     OSError."""
     for pack in glob(run.images, f"data-*{SUFFIX}"):
-        if not (kept := pack.with_name(pack.name.replace("data", "stage", 1))).exists():
+        kept = pack.with_name(pack.name.replace("data", "stage", 1))
+        if not kept.exists():
             partial = pack.with_suffix(f"{SUFFIX}-kept")
             partial.unlink(missing_ok=True)
             files.link_or_copy(pack, partial)
@@ -53,7 +54,8 @@ def remove_earlier_data(run: RunFolder) -> None:
     for data in run.inputs.glob("job-*/data"):
         if data.parent != run.latest_inputs():
             shutil.rmtree(data, ignore_errors=True)
-    if packs := {pack for pack in run.image_packs() if pack.name.startswith("data-")}:
+    packs = {pack for pack in run.image_packs() if pack.name.startswith("data-")}
+    if packs:
         from torchtitan_rl_ft.task.data.snapshot import packs_of  # slow to import
 
         with contextlib.suppress(OSError, ValueError):

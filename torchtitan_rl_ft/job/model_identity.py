@@ -47,7 +47,8 @@ def record_model(resolved: Resolved, *, fresh: bool) -> None:
     """Keep the model's config, its tokenizer and a digest of its weights in the run folder. Exports
     then outlive the user's model folder. Raises ModelConfigError, OSError."""
     source, target = model_folder(resolved), metadata_folder(resolved)
-    if not has_trainers(resolved) and (kept := LoraRecord.read(resolved)) and kept.own_tokenizer:
+    kept = None if has_trainers(resolved) else LoraRecord.read(resolved)
+    if kept and kept.own_tokenizer:
         return  # the folder's checkpoints need the adapter's tokenizer, which this job lacks
     trains = has_trainers(resolved) and has_weights(source)
     initial = _new_initial(resolved) if fresh else InitialCheckpoint.of_run(resolved)
@@ -56,7 +57,8 @@ def record_model(resolved: Resolved, *, fresh: bool) -> None:
             copy_metadata(source, copy)
             if trains:
                 (copy / DIGEST_FILE).write_text(weights_digest(source))
-            if (lora := _lora_record(resolved, source_folder(resolved))) is not None:
+            lora = _lora_record(resolved, source_folder(resolved))
+            if lora is not None:
                 if not fresh and keeps_base_as_reference(resolved):
                     lora = replace(lora, kl_to_initial=False)
                 lora.write(copy)
@@ -65,9 +67,11 @@ def record_model(resolved: Resolved, *, fresh: bool) -> None:
         copy_metadata(source, target, ["*processor_config.json"])
     if initial:
         initial.write(target)
-    if query := tokenizer_query(source):
+    query = tokenizer_query(source)
+    if query:
         query.keep_in(target)
-    if trains and isinstance(model := read_architecture(source), WrappedArchitecture):
+    model = read_architecture(source) if trains else None
+    if isinstance(model, WrappedArchitecture):
         model.shapes_query.keep_in(target)
     keep_initial_adapter(resolved)
 
@@ -84,7 +88,8 @@ def model_differences(
     kept, old = metadata_folder(resolved), model_folder(earlier)
     new = source or source_folder(resolved)
     found = []
-    if reference := next((f for f in (kept, old) if (f / "tokenizer.json").exists()), None):
+    reference = next((f for f in (kept, old) if (f / "tokenizer.json").exists()), None)
+    if reference:
         with tempfile.TemporaryDirectory() as scratch:
             now = _metadata(job_conversion(resolved, new).preview(Path(scratch)))
         found = [part for part, value in _metadata(reference).items() if value != now[part]]
@@ -112,9 +117,11 @@ def _new_initial(resolved: Resolved) -> InitialCheckpoint | None:
 def _lora_record(resolved: Resolved, source: Path) -> LoraRecord | None:
     if not has_trainers(resolved):  # the folder may hold the checkpoints of another job
         return LoraRecord.read(resolved)
-    if (lora := job_lora(resolved, source)) is None:
+    lora = job_lora(resolved, source)
+    if lora is None:
         return None
-    if not (path := resolved.sections.lora.adapter_path):
+    path = resolved.sections.lora.adapter_path
+    if not path:
         return LoraRecord(lora, "")
     return LoraRecord(
         lora,

@@ -115,7 +115,8 @@ def check_scores(job: Resolved, step: int) -> None:
 def predict_resume(job: Resolved, step: int, warn: Warn) -> None:
     """What `check_resume` would find in the batch of `step`. Raises ConfigError, OSError."""
     try:
-        if change := changed_reward(job, step):
+        change = changed_reward(job, step)
+        if change:
             raise _other_reward(job, change)
     except Unchecked as e:
         warn(f"`torchtitan run` would wait, because {e}")
@@ -128,7 +129,8 @@ async def check_resume(inputs: Inputs, warn: Warn) -> None:
     service. Raises ConfigError, OSError.
     """
     job = inputs.resolved
-    if not (step := step_to_compare(job)):
+    step = step_to_compare(job)
+    if not step:
         return
     saved, is_allowed = saved_step(job), job.get(ALLOW)
 
@@ -143,7 +145,8 @@ async def check_resume(inputs: Inputs, warn: Warn) -> None:
                 return ""
             raise ConfigError(like(e, f"{e}. To resume regardless, set {ALLOW}")) from e.__cause__
 
-    if not (change := await load_patiently(compare, job, warn)):
+    change = await load_patiently(compare, job, warn)
+    if not change:
         return
     if saved and not is_allowed:
         raise _other_reward(job, change)
@@ -167,7 +170,8 @@ def changed_reward(job: Resolved, step: int) -> str:
         model = converted_preview(job, Path(scratch), required=True)
         codec = load_codec(job, model)
         context = PluginContext(job.sections.rl.seed, codec.tokenizer, model)
-        if (trial := _Trial.of(job, context, codec, step)) is None:
+        trial = _Trial.of(job, context, codec, step)
+        if trial is None:
             return ""
         if job.sections.data.has_rows:
             with opened(job) as inputs:
@@ -192,7 +196,8 @@ def _stored_groups(job: Resolved, step: int, codec: Codec) -> Iterator[_Group]:
     """A function that has left a response unscored may have seen only a part of the group."""
     with read_journal(job.run_folder.journal, thorough=False, stopped=not is_supervised()) as rows:
         reach = Reach(rows)
-        if not (paths := reach.batch_files(step, step)) or reach.batch_damage(step, records=False):
+        paths = reach.batch_files(step, step)
+        if not paths or reach.batch_damage(step, records=False):
             return
         groups = reach.groups(step)
     with open(paths[0], "rb") as file:
@@ -216,8 +221,8 @@ def _stored_groups(job: Resolved, step: int, codec: Codec) -> Iterator[_Group]:
 
 def _chosen(groups: list[_Group]) -> list[_Group]:
     """Those with the most different scores come first."""
-    groups = sorted(groups, key=lambda group: -sum(len({*s}) for s in group.scores.values()))
-    chosen = [*{group.prompt.data_set: group for group in reversed(groups)}.values()]
+    groups = sorted(groups, key=lambda group: -sum(len(set(s)) for s in group.scores.values()))
+    chosen = list({group.prompt.data_set: group for group in reversed(groups)}.values())
     for group in groups:
         if group not in chosen and sum(len(each.responses) for each in chosen) < RESPONSES:
             chosen.append(group)
@@ -241,7 +246,7 @@ class _Trial:
         oldest = max(0, step - 1 - job.sections.rl.max_policy_age)
         # One that reads the number of steps may be constant so far, after the user has raised it.
         last = max(step, job.get("training.steps")) - 1
-        self._steps = [*dict.fromkeys([*range(step - 1, oldest - 1, -1), 0, last])]
+        self._steps = list(dict.fromkeys([*range(step - 1, oldest - 1, -1), 0, last]))
         self._step = step - 1
         self._epochs_per_step = 0.0
         self._images: Path | None = None
@@ -249,22 +254,25 @@ class _Trial:
     @classmethod
     def of(cls, job: Resolved, context: PluginContext, codec: Codec, step: int) -> _Trial | None:
         """None if the batch of `step` has nothing to compare."""
-        if not (groups := _chosen([*_stored_groups(job, step, codec)])):
+        groups = _chosen(list(_stored_groups(job, step, codec)))
+        if not groups:
             return None
         # Each set may have its own environment, so only its own groups tell what that hosts.
         rewards, hosted = set_rewards(job.sections), {s for each in groups for s in each.hosted}
         unknown = job.sections.environments.keys() - {each.prompt.data_set for each in groups}
         called = {s for name in rewards.keys() - unknown for s in rewards[name].specs}
         hosted |= {s for name in unknown - {""} for s in rewards[name].specs} - called
-        if not (specs := rescored_specs(job.sections, hosted)):
+        specs = rescored_specs(job.sections, hosted)
+        if not specs:
             return None
-        skipped = [*{*job_reward_specs(job.sections), *hosted} - {*specs}]
+        skipped = list({*job_reward_specs(job.sections), *hosted} - set(specs))
         return cls(job, context, groups, step, skipped)
 
     def read_data(self, inputs: Inputs, scratch: Path) -> bool:
         """Return False if the groups are of an earlier stage's data. A complete run has removed its
         images."""
-        if (data := inputs.dataset) is None:
+        data = inputs.dataset
+        if data is None:
             return True
         if data.stage.after_step > self._step:
             return False
@@ -279,7 +287,8 @@ class _Trial:
     async def change(self) -> str:
         async with self._rewards() as rewards:
             first = await self._scores(rewards)
-        if not (changed := [at for at, score in first.items() if _differ(score, at.stored)]):
+        changed = [at for at, score in first.items() if _differ(score, at.stored)]
+        if not changed:
             return ""
         async with self._rewards() as rewards:  # in new workers, as a judge may cache its answers
             for repeats in itertools.count():
@@ -289,7 +298,8 @@ class _Trial:
                 self._step = self._steps[repeats % len(self._steps)]
                 again = await self._scores(rewards)
                 noisy = {at.function for at in first if _differ(again.get(at, math.nan), first[at])}
-                if not (changed := [at for at in changed if at.function not in noisy]):
+                changed = [at for at in changed if at.function not in noisy]
+                if not changed:
                     return ""
         at = changed[0]
         return (
@@ -320,7 +330,8 @@ class _Trial:
         found: dict[_Place, float] = {}
         for group in self._groups:
             for tries in itertools.count(1):
-                if not (failure := await self._add_scores(rewards, group, found)):
+                failure = await self._add_scores(rewards, group, found)
+                if not failure:
                     break
                 if tries == TRIES:
                     raise failure

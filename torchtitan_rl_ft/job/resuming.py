@@ -164,7 +164,8 @@ def _last_of_own(job: Resolved, experiments: list[Experiment]) -> int:
     step = journal.last_sealed_step()
     if order and order.number > journal.last_order():
         step = min(step, order.saved_step)
-    if not (earlier := [each for each in experiments if each.after_step < step]):
+    earlier = [each for each in experiments if each.after_step < step]
+    if not earlier:
         return 0
     own, maker = experiments[-1], earlier[-1]
     changes = own.changes(maker, job.run_folder.latest_inputs())
@@ -180,7 +181,8 @@ def _needed_its_user(job: Resolved) -> bool:
     """
 
     def commit_or_final_end(line: bytes) -> ev.Commit | ev.Run | None:
-        match event := ev.decode_line(line):
+        event = ev.decode_line(line)
+        match event:
             case ev.Commit() | ev.Run(exit_code=ExitCode.DONE | ExitCode.CONFIG | ExitCode.NUMERIC):
                 return event
             case ev.Run(exit_code=ExitCode.INTERRUPTED) if "SIGTERM" not in (event.cause or ""):
@@ -233,11 +235,13 @@ class Resume:
             model = model_folder(self._job)
             if source is not None:
                 model = job_conversion(self._job, source).preview(Path(scratch))
-            problems = [*self._checkpoint_problems(model)]
+            problems = list(self._checkpoint_problems(model))
             problems += self._refuse("a run keeps the value that it began with", FIXED)
             if data == "always" or (data == "cheap" and cheap):
                 problems += self._data_problems(model)
-        if problems := problems or [*self._ownership_problems()][:1]:
+        if not problems:
+            problems = list(self._ownership_problems())[:1]
+        if problems:
             raise ConfigError(problems)
 
     def step_to_rescore(self) -> int:
@@ -254,7 +258,10 @@ class Resume:
 
     def find_stage(self) -> None:
         """Open the data if it may be that of another stage. `check` does so too."""
-        if border_of(self._job) and (found := [*self._data_problems(model_folder(self._job))]):
+        if not border_of(self._job):
+            return
+        found = list(self._data_problems(model_folder(self._job)))
+        if found:
             raise ConfigError(found)
 
     def position(self) -> str:
@@ -284,7 +291,7 @@ class Resume:
         elif self._outdating:
             yield (
                 f"all samples after step {saved} are generated and scored again, because of the "
-                f"change of {listed([*dict.fromkeys(c.code or c.key for c in self._outdating)])}"
+                f"change of {listed(list(dict.fromkeys(c.code or c.key for c in self._outdating)))}"
             )
         before, now = decay.schedule_steps(self.earlier), decay.schedule_steps(job)
         if 0 < saved < now and before != now and decay.named_by(job) and decay.decays(job):
@@ -352,12 +359,16 @@ class Resume:
                 f"{run} is complete, and was trained without this job's data or weights. {own_run}"
                 f". To train on with them, raise {_length_key(job)}"
             )
-        if final_step := self._final_step():
+        final_step = self._final_step()
+        if final_step:
             changes = self._differences(self._past[self._trainer_of(final_step)])
             only_reward = all(change.is_of_reward for change in changes)
             if changes and not (allowed and only_reward):
-                more = f" and set {ALLOW}" * any(change.is_of_reward for change in changes)
-                more += "; to only evaluate and export, set that key alone" * only_reward
+                more = ""
+                if any(change.is_of_reward for change in changes):
+                    more += f" and set {ALLOW}"
+                if only_reward:
+                    more += "; to only evaluate and export, set that key alone"
                 yield (
                     f"{run} is complete, and was trained without this job's {self._named(changes)}"
                     f". {own_run}. To train on from its model, raise {_length_key(job)}{more}"
@@ -371,7 +382,8 @@ class Resume:
             )
         if allowed:
             return
-        if other := self._own.other_origin(last):
+        other = self._own.other_origin(last)
+        if other:
             is_named = job.origins["job.dump_folder"].source is Source.COMMAND_LINE
             is_sibling = other == last.file and os.path.isfile(other) and not is_named
             if changes or (is_sibling and Path(other).name != Path(self._own.file).name):
@@ -385,7 +397,8 @@ class Resume:
                 f"{run} belongs to another command, without this job's {self._named(swept)}. "
                 f"{own_run}. {take}"
             )
-        if changes := self._changes_to_reward():
+        changes = self._changes_to_reward()
+        if changes:
             yield (
                 f"{run} was trained up to step {saved} with another reward, without this job's "
                 f"{self._named(changes)}. {start_over(job)}. To continue from those weights, set "
@@ -414,7 +427,7 @@ class Resume:
                 return f"version of {change.code}"
             return self._change(change.key) if self._keys(change.key) else change.key
 
-        return listed([*dict.fromkeys(map(name, changes))])
+        return listed(list(dict.fromkeys(map(name, changes))))
 
     def _checkpoint_problems(self, model: Path) -> Iterator[str]:
         job = self._job
@@ -445,7 +458,8 @@ class Resume:
         """A copy of a run lacks the checkpoints that were outside its folder."""
         run = self._job.run_folder
         copied = [home for home in former_homes(run) if home.copied]
-        for home in copied[-1:] if self._journal.needs_checkpoint() else ():
+        if self._journal.needs_checkpoint() and copied:
+            home = copied[-1]
             yield (
                 f"{run.path} is a copy of {home.folder} without its checkpoints: copy "
                 f"{home.outputs.get(CHECKPOINTS)} to {run.path / self._job.get(CHECKPOINTS)}, or "
@@ -455,7 +469,8 @@ class Resume:
     def _data_problems(self, model: Path) -> Iterator[str]:
         """Also notes whether the job leaves the stage of the run's last prompt."""
         sections, border = self._job.sections, border_of(self._job)
-        if (cursor := self._journal.cursor()) is None:
+        cursor = self._journal.cursor()
+        if cursor is None:
             return
         try:
             tokenizer = settings.load_codec(self._job, model).tokenizer
@@ -477,11 +492,12 @@ class Resume:
             named = sections.data.source_key
             where = ", ".join(map(self._change, keys)) or self._job.where(named)
             may_begin = has_stages and not (border or "rl.seed" in keys)
-            hint = f". To go on with this data as a new stage, set {ALLOW}" * may_begin
+            hint = f". To go on with this data as a new stage, set {ALLOW}" if may_begin else ""
             yield f"cannot resume with {where}: {e}{hint}"
 
     def _refuse(self, why: str, flag: Flag) -> Iterator[str]:
-        if keys := self._marked(flag):
+        keys = self._marked(flag)
+        if keys:
             yield f"cannot resume with {', '.join(map(self._change, keys))}: {why}; {REMEDY}"
 
     def _marked(self, flag: Flag) -> list[str]:
@@ -521,14 +537,12 @@ def _newest_checkpoint(*jobs: Resolved) -> tuple[Path, Marker] | None:
 
 def _lacks_optimizer(checkpoint: Path, job: Resolved) -> bool:
     """Whether the job's optimizers would load a kind of entry that the checkpoint does not have."""
-    if not job.sections.recovery.save_optimizer or "optimizer" in job.get(
-        "checkpoint.exclude_from_loading"
-    ):
+    is_excluded = "optimizer" in job.get("checkpoint.exclude_from_loading")
+    if is_excluded or not job.sections.recovery.save_optimizer:
         return False
     needed = set()
-    for group in job.get("optimizer.param_groups") or [
-        {"optimizer_name": job.get("optimizer.name")}
-    ]:
+    groups = job.get("optimizer.param_groups") or [{"optimizer_name": job.get("optimizer.name")}]
+    for group in groups:
         used = [
             group["optimizer_name"],
             *(k for k, v in group.get("optimizer_kwargs", {}).items() if v),

@@ -38,7 +38,7 @@ def end_job_if_deterministic(folder: RunFolder, error: Exception, step: int) -> 
     if repeated or isinstance(error, ConfigError | NothingToLearn | ImageLost | ExportError):
         code = error.exit_code if isinstance(error, ConfigError) else ExitCode.FAILED
         may_pass = isinstance(error, ConfigError) and code == ExitCode.FAILED
-        cause = f"{fatal.NOT_NOW * may_pass}rollout: {message}"
+        cause = f"{fatal.NOT_NOW if may_pass else ''}rollout: {message}"
         log = folder.log_file("rollout", start_count())
         trace = last_lines(log) if repeated else []
         fatal.declare(folder, code, "\n".join([cause, f"log: {log}", *trace]))

@@ -80,7 +80,8 @@ def _lock_errors(folder: RunFolder) -> Generator[None]:
 def _lock(fd: int, folder: RunFolder, wait: bool) -> None:
     if _acquire(fd, LOCK_RETRY_S):  # `status` and `check` hold the lock for a moment to test it
         return
-    if (host := _other_host(fd)) and wait:
+    host = _other_host(fd)
+    if host and wait:
         say(f"waiting up to {LOST_LOCK_WAIT_S:g} s for host {host} to release {folder.path}")
         if _acquire(fd, LOST_LOCK_WAIT_S):
             return

@@ -126,11 +126,13 @@ class Scaler:
         if self._supervisor.job.ending:
             raise server.RequestError(409, "the job is ending")
         more = max(0, (groups or 0) - len(self._groups()))
-        if groups is not None and (why := why_refused(self._job, groups) or self._no_room(more)):
+        why = None if groups is None else why_refused(self._job, groups) or self._no_room(more)
+        if why:
             raise server.RequestError(400, f"cannot scale to {groups} replica groups: {why}")
         changes, gpus, nodes = {}, self._engine_gpus(more), await self._nodes()
         if engines is not None:
-            changes["engines"] = [previous := await self._scale_engines(engines, gpus), engines]
+            previous = await self._scale_engines(engines, gpus)
+            changes["engines"] = [previous, engines]
             self._devices.engines_added |= engines > previous and gpus is not None
         elif more and gpus is not None:  # serving refuses if an engine is on the new groups' GPUs
             await self._scale_engines(None, gpus)
@@ -156,7 +158,10 @@ class Scaler:
         return await asyncio.to_thread(ray_cluster.nodes)
 
     def _no_room(self, more: int) -> str | None:
-        if not self._devices.gpus or more <= (room := len(self._devices.free)):
+        if not self._devices.gpus:
+            return None
+        room = len(self._devices.free)
+        if more <= room:
             return None
         return f"the {len(self._devices.gpus)} visible GPUs have room for {room} more"
 

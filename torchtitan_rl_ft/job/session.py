@@ -136,7 +136,8 @@ class Session:
             return not asyncio.run(is_listening(urlsplit(record.serving.url).netloc))
         if record.owner is not None and record.owner.alive():
             return False  # `take_over` refuses it
-        if (moved := address != cluster.address()) and asyncio.run(is_listening(address)):
+        moved = address != cluster.address()
+        if moved and asyncio.run(is_listening(address)):
             raise ConfigError(
                 f"session {folder.id} runs on the Ray cluster at {address}, but this job on the "
                 f"one at {cluster.address()}: change cluster.address, or end the session with "
@@ -153,9 +154,11 @@ class Session:
 
         Raises ConfigError, and changes nothing, if the session has another owner or does not fit.
         """
-        if (record := self._record()) is not None and self._ended_with_its_job(record):
+        record = self._record()
+        if record is not None and self._ended_with_its_job(record):
             self.folder.remove()
-        if (record := self.available()) is None:
+        record = self.available()
+        if record is None:
             return
         claim = claim_of(self._resolved, self.owner)
         if record.serving.alive() and self._attach(record.serving, claim):
@@ -164,10 +167,12 @@ class Session:
     def available(self) -> SessionRecord | None:
         """The session that this job would take over, if any. Changes nothing. Raises ConfigError
         if it has another owner or does not fit."""
-        if (record := self._record()) is None or self._ended_with_its_job(record):
+        record = self._record()
+        if record is None or self._ended_with_its_job(record):
             return None
         # Serving makes the binding decision. This check also covers a dead serving role.
-        if reason := why_not_attached(record, claim_of(self._resolved, self.owner)):
+        reason = why_not_attached(record, claim_of(self._resolved, self.owner))
+        if reason:
             raise ConfigError(transient_if(self._is_left_elsewhere(record), reason))
         require_same_gpus(self.folder)
         return record
@@ -285,7 +290,8 @@ class Session:
 
         def url() -> str | None:
             """It may still be starting, or be exiting because the signal has reached it too."""
-            if (now := self.folder.read()) is None or not now.serving.alive():
+            now = self.folder.read()
+            if now is None or not now.serving.alive():
                 raise RoleUnreachable("serving has exited")
             return now.serving.url or None
 
@@ -307,7 +313,8 @@ class Session:
         record = self.folder.read()
         if record is not None and record.last_attempt != self.owner.attempt:
             return
-        if problem := (await end_session(self.folder, 0.9 * limit_s)).problem:
+        problem = (await end_session(self.folder, 0.9 * limit_s)).problem
+        if problem:
             raise ConnectionError(problem)
 
     def exit_messages(self) -> list[str]:
@@ -403,7 +410,8 @@ async def end_session(folder: SessionFolder, limit_s: float) -> Ended:
     roots = _own_roots(record) if record is not None else set()
     left = await process.kill_until_gone(roots, end)
     ended = await end_engines(folder, end)
-    if not (left := [*left, *ended.left]):
+    left = [*left, *ended.left]
+    if not left:
         remove(folder)
     return Ended(serving, 0 if ended.problem else engines, tuple(left), ended.problem)
 
@@ -421,7 +429,8 @@ def record_gpus(session: SessionFolder) -> None:
 def require_same_gpus(session: SessionFolder) -> None:
     """Engines are placed by position, so a job that takes over a session must number the GPUs as
     the session does. It may see more or fewer of them. Raises ConfigError."""
-    if (theirs := _recorded_gpus(session)) is None:
+    theirs = _recorded_gpus(session)
+    if theirs is None:
         return
     ours = _identities()
     if bool(theirs) != bool(ours) or theirs[: len(ours)] != ours[: len(theirs)]:

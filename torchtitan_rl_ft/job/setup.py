@@ -152,8 +152,10 @@ def join(resolved: Resolved) -> Resolved:
         _compare_with_record(resolved)
         if not running:  # the user may have mended what failed the last start
             _record_inputs(resolved)
-        elif changed := user_code.changes(folder.latest_inputs(), user_code.read(resolved)):
-            say(f"the edits of {', '.join(changed)} apply only after all roles have ended")
+        else:
+            changed = user_code.changes(folder.latest_inputs(), user_code.read(resolved))
+            if changed:
+                say(f"the edits of {', '.join(changed)} apply only after all roles have ended")
     folder.secret(create=True)
     return resolved
 
@@ -179,7 +181,8 @@ def _leave_former_homes(folder: RunFolder) -> None:
 def _record(resolved: Resolved, code: Sources | None = None) -> None:
     """Make this job's model and configuration the run's, and print what a resume changes."""
     code = user_code.read(resolved, code)
-    if resumes := start_state.holds_run(resolved):
+    resumes = start_state.holds_run(resolved)
+    if resumes:
         resume = resuming.Resume(resolved, code)
         resume.find_stage()
         for change in resume.changes():
@@ -207,7 +210,8 @@ def _compare_with_record(resolved: Resolved) -> None:
         resuming.require_same_model(recorded, resolved)
     keys = resuming.changed_keys(recorded, resolved)
     own, other = (experiment.Experiment.of(job, Sources(), 0) for job in (resolved, recorded))
-    if learning := [c.key for c in own.changes(other, None) if c.key in keys]:
+    learning = [c.key for c in own.changes(other, None) if c.key in keys]
+    if learning:
         raise ConfigError(
             f"{run.path} belongs to a job with another {', '.join(learning)}: give every role the "
             f"same values, as `--run-folder {run.path}` does, or change "
@@ -241,7 +245,8 @@ def prepare_model(resolved: Resolved) -> None:
     require_tied_head(resolved)
     converted = converted_folder(resolved)
     with model_errors(resolved):
-        if (conversion := job_conversion(resolved)).is_in(converted):
+        conversion = job_conversion(resolved)
+        if conversion.is_in(converted):
             return
         if start_state.holds_run(resolved):
             resuming.require_same_model(resuming.earlier_job(resolved), resolved)

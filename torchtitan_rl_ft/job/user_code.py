@@ -79,7 +79,7 @@ def keep(job: Resolved, code: Sources | None, inputs: Path, earlier: Path | None
         say(f"this job runs other code than the last one: {listed(changed)}")
     for key, named in plugins(job).items():
         used = {path for spec in named for path in code.imported[code.add(spec)]}
-        if key in load_schema().marked(SHAPES_REWARD) and used & {*changed}:
+        if key in load_schema().marked(SHAPES_REWARD) and used & set(changed):
             # Its fingerprint covers only the files that the keys name.
             history.forget(job.run_folder.plugin_history)
 
@@ -92,7 +92,7 @@ def reporting_edits(inputs: Path | None) -> Generator[None]:
     def watch() -> None:
         while not over.wait(LOOK_EVERY_S):
             with contextlib.suppress(OSError):
-                for path in sorted({*changes(inputs, Sources())} - told):
+                for path in sorted(set(changes(inputs, Sources())) - told):
                     told.add(path)
                     say(f"{path} has changed, but this job runs the version that it started with")
 

@@ -78,7 +78,8 @@ def main_inject(path: str, lines: Sequence[str]) -> int:
         ) as injector:
             injector.on_strike = _print_strike
             injector.catch_up()
-            if late := schedule.too_late(time.monotonic()):
+            late = schedule.too_late(time.monotonic())
+            if late:
                 raise ConfigError([f"{fault.line!r}: that moment has passed" for fault in late])
             for abandoned in _logs_of_killed_commands(folder):
                 injector.lift_abandoned(abandoned)

@@ -66,7 +66,10 @@ def slow(
     over = ended or threading.Event()
     end = time.monotonic() + duration_s
     members, listed_mono_s = [victim], float("-inf")
-    while victim.alive() and not over.is_set() and (left_s := end - time.monotonic()) > 0:
+    while victim.alive() and not over.is_set():
+        left_s = end - time.monotonic()
+        if left_s <= 0:
+            break
         if whole_tree and time.monotonic() - listed_mono_s > TREE_REFRESH_S:
             members, listed_mono_s = tree(victim), time.monotonic()
         try:

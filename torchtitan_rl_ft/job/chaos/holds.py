@@ -73,7 +73,8 @@ class Holds:
             case FaultKind.FILL:
                 return self._filled(victim, note)
             case FaultKind.BREAK:
-                if (problem := broken_disk.why_impossible(self._folder)) is not None:
+                problem = broken_disk.why_impossible(self._folder)
+                if problem is not None:
                     raise NotPossible(problem)
                 return self._broken(victim, fault.effect)
             case FaultKind.BLACKHOLE:
@@ -217,7 +218,8 @@ class Holds:
 
     def _filled(self, victim: Victim, note: Note) -> AbstractContextManager[Poll]:
         where = self._disks(victim.name)
-        if (problem := disk.too_large(where)) is not None:
+        problem = disk.too_large(where)
+        if problem is not None:
             raise NotPossible(problem)
         return self._ballast(disk.existing(where), note)
 

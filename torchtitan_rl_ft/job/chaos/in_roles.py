@@ -33,7 +33,8 @@ Locate = Callable[[], tuple[set[str], Position]]
 
 def striking(site: Site, locate: Locate) -> list[Fault]:
     """The faults that strike `site` of this process now. Logs those that do so the first time."""
-    if not (run := os.environ.get(RUN_ENV)):
+    run = os.environ.get(RUN_ENV)
+    if not run:
         return []
     folder, found = RunFolder(run), []
     orders = Orders(folder)
@@ -48,7 +49,9 @@ def striking(site: Site, locate: Locate) -> list[Fault]:
             if due and orders.first_strike(name) is None and orders.claim(name, now):
                 found.append(fault)
                 _log(folder, name, fault, now)
-            elif (first := orders.first_strike(name)) and lasts(fault, first, now):
+                continue
+            first = orders.first_strike(name)
+            if first and lasts(fault, first, now):
                 found.append(fault)
     return found
 
@@ -76,7 +79,8 @@ def _throttled(locate: Locate) -> Generator[None]:
     faults, began_s = striking(Site.SPEED, locate), time.monotonic()
     yield
     if faults:
-        if (cuda := sys.modules["torch"].cuda).is_initialized():
+        cuda = sys.modules["torch"].cuda
+        if cuda.is_initialized():
             cuda.synchronize()
         time.sleep((max(f.strength for f in faults) - 1) * (time.monotonic() - began_s))
 
@@ -94,7 +98,8 @@ def wrap_trainer(rl_trainer: Any) -> None:
 
     def accumulate_wrongly(attempt: Any, batch: Any, *args: Any, **kwargs: Any) -> Any:
         result = accumulate(attempt, batch, *args, **kwargs)
-        if gradients := _shards(p.grad for p in attempt.parameters):
+        gradients = _shards(p.grad for p in attempt.parameters)
+        if gradients:
             for fault in striking(Site.GRADIENT, lambda: _rank(attempt.model, batch.batch_id)):
                 corrupt_gradients(gradients, fault)
         return result
@@ -127,7 +132,13 @@ def _rank(trainer: Any, batch: int = 0) -> tuple[set[str], Position]:
 @contextlib.contextmanager
 def _followed_by(owner: Any, method: str, then: Callable[[], None]) -> Generator[None]:
     call = getattr(owner, method)
-    setattr(owner, method, lambda *args, **kwargs: (call(*args, **kwargs), then())[0])
+
+    def call_both(*args: Any, **kwargs: Any) -> Any:
+        result = call(*args, **kwargs)
+        then()
+        return result
+
+    setattr(owner, method, call_both)
     try:
         yield
     finally:

@@ -228,8 +228,9 @@ class Injector:
 
         def lift_later() -> None:
             try:
-                while not poll() and (left_s := end - time.monotonic()) > 0:
-                    if self._ended.wait(min(HOLD_POLL_S, left_s)):
+                while not poll():
+                    left_s = end - time.monotonic()
+                    if left_s <= 0 or self._ended.wait(min(HOLD_POLL_S, left_s)):
                         break
             finally:
                 held.__exit__(None, None, None)

@@ -110,7 +110,8 @@ def _trace_problems(resolved: Resolved) -> Iterator[str]:
         yield f"{where}: {e}"
         return
     for fault in faults:
-        if (problem := why_impossible(fault, resolved)) is not None:
+        problem = why_impossible(fault, resolved)
+        if problem is not None:
             yield f"{where}: {fault.line!r}: {problem}"
 
 
@@ -123,9 +124,11 @@ def why_impossible(fault: Fault, resolved: Resolved) -> str | None:
     involved = plan.sets_of("trainer", "relay") if kind == "source" else plan.sets_of(kind)
     if not all(roles.type.runs_in(mode) for roles in involved):
         return f"rollout.debug_mode {mode} runs no {fault.target}"
-    if plan.on_cluster and (what := _needs_wrapper(fault)) is not None:
+    what = _needs_wrapper(fault)
+    if plan.on_cluster and what is not None:
         return f'{what} works only on one host, not with cluster.launcher = "ray"'
-    if (problem := _absent(kind, fault.target, plan)) is not None:
+    problem = _absent(kind, fault.target, plan)
+    if problem is not None:
         return problem
     if fault.moment.number > steps:
         what = fault.moment.when.removeprefix("in ")
@@ -179,7 +182,8 @@ def _sizes(plan: JobPlan) -> dict[str, int]:
 def _absent(kind: str, target: str, plan: JobPlan) -> str | None:
     """Why the job has no such process, or None."""
     role = "relay" if kind == "source" else kind
-    if role in ROLE_TYPES and not plan.count(role) and (why := plan.why_absent(role)):
+    why = plan.why_absent(role) if role in ROLE_TYPES and not plan.count(role) else None
+    if why:
         return f"this job has no {'standby trainer' if kind == 'standby' else kind} ({why})"
     if kind == "source":
         return _no_rank(target, plan) or _absent("trainer", target.removeprefix(SOURCE_OF), plan)

@@ -224,7 +224,8 @@ class _Parser:
     def _computation(self, kind: FaultKind) -> Fault:
         corrupt = kind is FaultKind.CORRUPT
         example = "corrupt trainer-1 gradient with nan" if corrupt else "throttle engine-1 4 x"
-        self._example = example + " for 9 steps" + " in step 2" * (self._example == EXAMPLE)
+        moment = " in step 2" if self._example == EXAMPLE else ""
+        self._example = f"{example} for 9 steps{moment}"
         target = self._next("a target")
         if target == "any":
             target += f" {self._next('trainer or engine')}"

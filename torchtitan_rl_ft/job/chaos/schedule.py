@@ -136,12 +136,10 @@ class Schedule:
 
     def _draw(self, now_mono_s: float) -> None:
         training_s = self._clock.training_s(now_mono_s)
-        while (
-            training_s is not None
-            and (drawn := self._next_drawn) is not None
-            and drawn.fault.moment.after_s <= training_s
-        ):
-            self._planned.append(drawn)
+        if training_s is None:
+            return
+        while self._next_drawn is not None and self._next_drawn.fault.moment.after_s <= training_s:
+            self._planned.append(self._next_drawn)
             self._next_drawn = next(self._drawn, None)
 
     def _moment_mono_s(self, planned: Planned) -> float | None:

@@ -40,7 +40,8 @@ class Strikes:
 
     def over(self, order: str, fault: Fault, wall_s: float) -> bool:
         """Whether the fault has struck, and its span has passed."""
-        if (strike := self._by_order.get(order)) is None:
+        strike = self._by_order.get(order)
+        if strike is None:
             return False
         if fault.span is Span.PROCESS:
             return strike.replaced

@@ -118,7 +118,8 @@ class Targets:
         else:
             count = sum(name.startswith("relay-") for name in {*self._spawned, *servers})
             name = f"relay-{(int(group) + int(rank or 0)) % count}" if count else None
-        if name is None or (found := self._role(name)) is None:
+        found = None if name is None else self._role(name)
+        if found is None:
             return None
         return Victim(f"{SOURCE_OF}{trainer.name}", found[1], False, node=found[0])
 
@@ -129,7 +130,8 @@ class Targets:
         """Ask serving first: it also knows the engines that it kept from earlier jobs."""
         for engine in (self._status() or {}).get("engines", []):
             named = engine.get("name", f"engine-{engine['slot']}") == name
-            if named and (found := self._living(_located(engine))):
+            found = self._living(_located(engine)) if named else None
+            if found:
                 return found, engine["state"]
         return self._living(self._spawned.get(name)), None
 

@@ -65,7 +65,8 @@ class BackgroundMirror:
             ended_by = await self._upload_last(ending, wait)
         if uploads and not self._finished:
             why = self._problem or ended_by
-            self._emit("fail", cause := f"the last upload is unfinished: {why}")
+            cause = f"the last upload is unfinished: {why}"
+            self._emit("fail", cause)
             if outcome.exit_code == ExitCode.DONE:
                 code = ExitCode.FAILED if self._refused else ExitCode.REQUEUE
                 cause = f"the run is complete, but {cause}. The next start uploads it"
@@ -124,7 +125,8 @@ class BackgroundMirror:
                     if ending and (worked or self._refused or not self._retries):
                         self._finished = worked
                         break
-                    longer_s = min(2 * retry_s * (ending is tried) + POLL_S, MAX_RETRY_S)
+                    earlier_s = retry_s if ending is tried else 0.0  # the last upload starts anew
+                    longer_s = min(2 * earlier_s + POLL_S, MAX_RETRY_S)
                     seen, tried, retry_s = saved, ending, 0.0 if worked else longer_s
                     due_s = time.monotonic() + (retry_s or LOOK_AGAIN_S)
                 self._wake.wait(POLL_S)
@@ -167,8 +169,8 @@ class BackgroundMirror:
             self._problem, self._refused = self._redact(why), isinstance(e, MirrorRefused)
             self._emit("fail", self._problem)
             return False
-        cause, self._problem = "the mirror works again" if self._problem else None, ""
-        self._refused = False
+        cause = "the mirror works again" if self._problem else None
+        self._problem, self._refused = "", False
         self._emit("hold", cause, round(time.monotonic() - began_s, 3))
         return True
 
@@ -179,7 +181,8 @@ class BackgroundMirror:
             names = (folder.name.split("-")[1] for folder in self._saved())
             newest = max((int(name) for name in names if name.isdecimal()), default=0)
             step = held.step if held else None
-            if self._closed or self._told == (state := (phase, step, newest, self._ending)):
+            state = phase, step, newest, self._ending
+            if self._closed or self._told == state:
                 return
             self._told = state
             ev.emit(

@@ -43,29 +43,37 @@ class Blocks:
         """The blocks that an unfinished upload of these files has left. A file is sent in order,
         so little is read of one that was not."""
         for source in sources:
-            if entry := self._entry(source):
+            entry = self._entry(source)
+            if entry:
                 yield from map(block_name, entry.blocks)
                 continue
             missing = 0
             for number, data in enumerate(source.blocks()):
                 self._store.check()
                 self._store.progress.note("compare", source.path, number)
-                yield (name := block_name(digest(data)))
-                if (missing := missing + (name not in self.stored)) > PARALLEL:
+                name = block_name(digest(data))
+                yield name
+                if name not in self.stored:
+                    missing += 1
+                if missing > PARALLEL:
                     break
 
     def describe(self, source: Source) -> Entry:
         """Sends nothing."""
-        if (entry := self._entry(source)) is None:
-            for _ in self._read(source, entry := Entry(0, [])):
+        entry = self._entry(source)
+        if entry is None:
+            entry = Entry(0, [])
+            for _ in self._read(source, entry):
                 self._store.check()
         return entry
 
     def send(self, sources: dict[str, Source]) -> dict[str, Entry]:
         entries, unread = {}, []
         for name, source in sources.items():
-            if not ((entry := self._entry(source)) and self.has([entry])):
-                unread.append(self._read(source, entry := Entry(0, [])))
+            entry = self._entry(source)
+            if not (entry and self.has([entry])):
+                entry = Entry(0, [])
+                unread.append(self._read(source, entry))
             entries[name] = entry
 
         def new_blocks() -> Iterator[Block]:
@@ -79,7 +87,8 @@ class Blocks:
         self._store.write_all(new_blocks())
         self._known = {path: known for path, known in list(self._known.items()) if path.exists()}
         self.refresh()
-        if lost := [name for name, entry in entries.items() if not self.has([entry])]:
+        lost = [name for name, entry in entries.items() if not self.has([entry])]
+        if lost:
             raise MirrorError(f"the mirror {self._store.url} has not kept {lost[0]}")
         return {name: e for name, e in entries.items() if e.size or not sources[name].optional}
 
@@ -110,7 +119,8 @@ def _interleaved(files: Iterator[Iterator[Block]]) -> Iterator[Block]:
     while reading:
         file, future = reading.popleft()
         block = future.result()
-        if file := file if block else next(files, None):
+        file = file if block else next(files, None)
+        if file:
             reading.append((file, started(partial(next, file, None))))
         if block:
             yield block

@@ -90,7 +90,8 @@ class Source:
         """A log ends with the last line that was whole when it was measured."""
         grows = ".jsonl" in self.path.suffixes
         while text := file.read(TEXT_BYTES) + file.readline():
-            if grows and (over := file.tell() - self.stat.st_size) >= 0:
+            over = file.tell() - self.stat.st_size
+            if grows and over >= 0:
                 yield text[: text.rfind(b"\n", 0, len(text) - over) + 1]
                 return
             yield text
@@ -132,7 +133,8 @@ def captured(job: Resolved, redactor: Redactor, damaged: Collection[str]) -> Gen
         copy = run.path / SCRATCH / FILE_NAME
         stack.callback(copy.unlink, missing_ok=True)
         with read_journal(run.journal, thorough=False) as rows:  # no batch is removed meanwhile
-            if (target := latest_target(job, Reach(rows), damaged)) is None:
+            target = latest_target(job, Reach(rows), damaged)
+            if target is None:
                 raise FileNotFoundError(f"{run.path} has no intact checkpoint")
             if target.base.path:
                 sources |= stack.enter_context(held_open(Path(target.base.path)))
@@ -168,7 +170,8 @@ def captured(job: Resolved, redactor: Redactor, damaged: Collection[str]) -> Gen
 def held_open(checkpoint: Path) -> Generator[dict[str, Source]]:
     """The files of a checkpoint. Raises OSError."""
     with checkpoints.reading(checkpoint), contextlib.ExitStack() as stack:
-        sources = _open_all(checkpoint, folder := f"{CHECKPOINTS}/{checkpoint.name}", stack)
+        folder = f"{CHECKPOINTS}/{checkpoint.name}"
+        sources = _open_all(checkpoint, folder, stack)
         for name, mark in checkpoints.read_marker(checkpoint).files.items():
             sources[f"{folder}/{name}"].sha256 = mark.sha256
         yield sources

@@ -48,10 +48,12 @@ class Writer(msgspec.Struct):
     @classmethod
     def of(cls, store: Store) -> Writer | None:
         """None if there is no claim, or if its process was on this host and is gone."""
-        if (data := store.read(WRITER)) is None:
+        data = store.read(WRITER)
+        if data is None:
             return None
         try:
-            if "recipe" in (stored := msgspec.json.decode(data, type=dict)):
+            stored = msgspec.json.decode(data, type=dict)
+            if "recipe" in stored:
                 stored = from_upgrade("mirror:converted")(stored)
             writer = msgspec.convert(stored, cls)
         except msgspec.DecodeError:
@@ -75,8 +77,10 @@ class Writer(msgspec.Struct):
         text = f"waiting up to {WATCH_S:g} s to see whether the job in {self} is still running"
         print(f"torchtitan: {text}", file=sys.stderr, flush=True)
         end_s = time.monotonic() + WATCH_S
-        while (now := Writer.of(store)) == self and time.monotonic() < end_s:
+        now = Writer.of(store)
+        while now == self and time.monotonic() < end_s:
             time.sleep(RENEW_S / 10)
+            now = Writer.of(store)
         return now not in (self, None)
 
 
@@ -108,7 +112,8 @@ class Claim:
     def take(self, held: Manifest | None, make_room: Callable[[], None]) -> None:
         """A job displaces only the writer that it has found at its start, so two jobs do not take
         turns. That writer must be the same experiment, or have ended."""
-        if other := self._other():
+        other = self._other()
+        if other:
             differs = self._identity and self._identity.differences(other.experiment)
             yields = other.has_ended(held) or not differs
             if other.job != self._predecessor or not yields:
@@ -120,13 +125,15 @@ class Claim:
             self._write()
 
     def require(self) -> None:
-        if (writer := Writer.of(self._store)) is None:
+        writer = Writer.of(self._store)
+        if writer is None:
             raise MirrorError(f"another job has used the mirror {self._store.url} meanwhile")
         if writer.job != self.job:
             raise self._refusal(writer)
 
     def release(self) -> None:
-        if self._me.renewals and (writer := Writer.of(self._store)) and writer.job == self.job:
+        writer = Writer.of(self._store) if self._me.renewals else None
+        if writer and writer.job == self.job:
             self._store.remove([WRITER])
 
     @contextlib.contextmanager
@@ -137,7 +144,10 @@ class Claim:
         def keep() -> None:
             while not over.wait(RENEW_S):
                 with contextlib.suppress(OSError):  # uploads report it
-                    self.renew() if self.wanted else self.release()
+                    if self.wanted:
+                        self.renew()
+                    else:
+                        self.release()
             self.release()
 
         keeping = started(keep)

@@ -143,7 +143,7 @@ class Download:
     ) -> None:
         """With `back`, the run gets that checkpoint instead, and is rolled back to it."""
         self._store, self._job, self._held, self._run = store, job, held, job.run_folder
-        self._back, self._lineage = back, Lineage(held.run, "", [*held.rollbacks])
+        self._back, self._lineage = back, Lineage(held.run, "", list(held.rollbacks))
         self._checkpoints = self._run.path / job.get(homes.CHECKPOINTS)
         self._new = staging_folder(self._run)
         self._new_checkpoints = self._checkpoints / SCRATCH / CHECKPOINTS  # on the same disk
@@ -157,14 +157,16 @@ class Download:
         for lost in _fetch(store, {name: held.files[name]}, new.path.joinpath):
             raise lost
         job = Resolved.read(new.path, only_to_look=True)
-        for key, value in {"job.dump_folder": str(run.path), KEY: store.url * (not back)}.items():
+        mirror = "" if back else store.url  # a run that goes back must not replace the mirror's
+        for key, value in {"job.dump_folder": str(run.path), KEY: mirror}.items():
             job = job.with_choice(key, value, "torchtitan download")
         return cls(store, held, self_contained(job), back)
 
     def run(self, *, lasts: bool = False) -> None:
         """If the checkpoint `lasts`, the run can return to it later."""
         entries = self._held.files
-        if back := self._back:
+        back = self._back
+        if back:
             steps = ((n, exports.step_of(e.whole)) for n, e in entries.items() if e.whole)
             later = {CHECKPOINTS, *(exports.top(name) for name, step in steps if step > back.step)}
             entries = {n: e for n, e in entries.items() if exports.top(n) not in later} | back.files
@@ -179,7 +181,8 @@ class Download:
 
     def _fetch(self, entries: dict[str, Entry]) -> None:
         self._keep_only(entries)
-        if losses := _fetch(self._store, entries, self._path):
+        losses = _fetch(self._store, entries, self._path)
+        if losses:
             if self._held not in Manifests(self._store).intact:
                 raise Changed(self._store.url)
             if not losses[-1].name.startswith(_RESULTS):
@@ -195,7 +198,10 @@ class Download:
         wanted = {each for path in map(self._path, names) for each in (path, *path.parents)}
         present = [*glob(self._new.path, "**/*"), *glob(self._new_checkpoints, "**/*")]
         for path in sorted(set(present) - wanted, reverse=True):
-            path.rmdir() if path.is_dir() else path.unlink()
+            if path.is_dir():
+                path.rmdir()
+            else:
+                path.unlink()
 
     def _path(self, name: str) -> Path:
         first, _, rest = name.partition("/")
@@ -206,14 +212,18 @@ class Download:
         job, new, held = self._job, self._new, self._held
         stored = as_stored(new.resolved_config)  # it refuses a newer format
         VersionStore(new.weights).forget(lambda numbered: True)
-        if held.ending and (event := applying.after_last_event(new, SUPERVISOR, Kind.RUN, "end")):
+        event = applying.after_last_event(new, SUPERVISOR, Kind.RUN, "end") if held.ending else None
+        if held.ending and event:
             data = {"exit_code": held.ending.exit_code}
             applying.append_event(new, replace(event, cause=held.ending.cause, data=data))
-        kept = [*lasting.before(self._store, held), *[held.step] * lasts]
+        kept = list(lasting.before(self._store, held))
+        if lasts:
+            kept.append(held.step)
         with applying.open_journal(new) as journal:
             for step in kept:
                 journal.keep_position(step)
-            if back := self._back:
+            back = self._back
+            if back:
                 if not journal.on_chain(CheckpointRef(back.step, back.history_id, "").version):
                     raise MirrorRefused(f"the run has discarded its checkpoint of step {back.step}")
                 intent = applying.Intent(back.step, back.step, held.tip, 0, time.time())
@@ -224,7 +234,8 @@ class Download:
             journal.free_through((back or held).step)
             journal.move_checkpoints(lambda path: str(self._checkpoints / Path(path).name))
         backup.drop_pickles(new.journal / FILE_NAME, abandoning)
-        stored["homes"] = msgspec.to_builtins([home := homes.Home.of(job)])
+        home = homes.Home.of(job)
+        stored["homes"] = msgspec.to_builtins([home])
         own = ["job.dump_folder", *home.outputs, homes.SESSION, KEY, *load_schema().marked(COMMAND)]
         for key in map(load_schema().find, [*own, *self._known_secrets(stored["values"])]):
             stored["values"][key.section][key.name] = job.get(key.path)
@@ -245,7 +256,8 @@ class Download:
 
     def _install(self) -> None:
         run, new = self._run, self._new
-        if session := applying.kept_session(self._job):
+        session = applying.kept_session(self._job)
+        if session:
             session.discard()
         for index in glob(new.path, "*/**/*.metadata"):  # a checkpoint under another name
             mark_downloaded(index.parents[1])
@@ -277,7 +289,8 @@ class Download:
         if not (later or any(map(os.path.lexists, outdated))):
             return
         names = (run.path / f"replaced-{number}" for number in itertools.count(1))
-        (aside := next(path for path in names if not os.path.lexists(path))).mkdir()
+        aside = next(path for path in names if not os.path.lexists(path))
+        aside.mkdir()
         for path in outdated:
             with contextlib.suppress(FileNotFoundError):
                 path.rename(aside / path.name)

@@ -56,13 +56,15 @@ class Lasting:
 
     def add(self, checkpoint: Checkpoint) -> None:
         data = msgspec.json.encode(checkpoint)
-        self._store.write(name := f"lasting-step-{checkpoint.step}-{digest(data)}.json", data)
+        name = f"lasting-step-{checkpoint.step}-{digest(data)}.json"
+        self._store.write(name, data)
         self.found[name] = checkpoint
 
 
 def before(store: Store, held: Manifest) -> dict[int, Checkpoint]:
     """The lasting checkpoints that are older than that of `held`, by step. Raises MirrorError."""
-    (lasting := Lasting(store)).refresh()
+    lasting = Lasting(store)
+    lasting.refresh()
     return {c.step: c for c in lasting.found.values() if c.run == held.run and c.step < held.step}
 
 

@@ -32,7 +32,8 @@ class Lineage(msgspec.Struct):
     @classmethod
     def of(cls, folder: RunFolder) -> Lineage | None:
         """None if the run has never had a mirror, or is a copy of a run that still exists."""
-        if (own := cls._read(folder.path)) is None:
+        own = cls._read(folder.path)
+        if own is None:
             return None
         with contextlib.suppress(PermissionError, NotADirectoryError):
             first = cls._read(Path(own.folder))
@@ -65,7 +66,8 @@ class Lineage(msgspec.Struct):
 
 def note_rollback(folder: RunFolder, rollback: Rollback) -> None:
     """Can be repeated."""
-    if (own := Lineage.of(folder)) and rollback not in own.rollbacks:
+    own = Lineage.of(folder)
+    if own and rollback not in own.rollbacks:
         own.rollbacks.append(rollback)
         own.write(folder)
 

@@ -150,7 +150,8 @@ class Manifests:
         self.require_current()
         data = msgspec.json.encode(manifest)
         number = int(self.names[0].split("-")[1]) + 1 if self.names else 1
-        self._store.write(name := f"manifest-{number:010}-{digest(data)}.json", data)
+        name = f"manifest-{number:010}-{digest(data)}.json"
+        self._store.write(name, data)
         if self._store.read(name) != data:
             raise MirrorError(f"the mirror {self._store.url} has not kept {name}")
         self.names, self._intact[name] = [name, *self.names], manifest
@@ -169,12 +170,14 @@ class Manifests:
 
     def _read(self, name: str) -> Manifest:
         url = self._store.url
-        if (data := self._store.read(name)) is None:
+        data = self._store.read(name)
+        if data is None:
             raise Changed(url)
         if not name.endswith(f"-{digest(data)}.json"):
             raise ValueError("its checksum differs")
         stored = msgspec.json.decode(data, type=dict)
-        if (found := stored.get("format")) == 1:
+        found = stored.get("format")
+        if found == 1:
             stored = from_upgrade("mirror:converted")(stored)
         elif found != FORMAT:
             raise MirrorRefused(
@@ -188,5 +191,5 @@ def damaged(store: Store, problems: list[str], lasting: str = "") -> MirrorRefus
     older = f"get a lasting checkpoint ({lasting}) with `torchtitan download --step`, "
     return MirrorRefused(
         f"the mirror {store.url} holds no whole upload: {'; '.join(problems)}. Restore its files, "
-        f"{older * bool(lasting)}or name another checkpoint.mirror"
+        f"{older if lasting else ''}or name another checkpoint.mirror"
     )

@@ -42,9 +42,11 @@ def continues_from(job: Resolved, identity: Identity, held: Manifest) -> bool:
             f"the mirror {url} holds a run at step {held.step}: to continue it, change "
             f"{job.where('recovery.auto_continue_train')}, or else name another {KEY}"
         )
-    if (first := RunFolder(held.folder)).path == run.path:
+    first = RunFolder(held.folder)
+    if first.path == run.path:
         return True
-    if not _is_of(run, held) and (keys := identity.differences(held.experiment)):
+    keys = [] if _is_of(run, held) else identity.differences(held.experiment)
+    if keys:
         raise ConfigError(
             f"the mirror {url} holds another run ({held.folder} on {held.host}, at step "
             f"{held.step}), which differs in {', '.join(keys)}: name another {KEY}. To continue "
@@ -72,14 +74,16 @@ def require_no_rival(
 ) -> None:
     """Refuse a job that would compete with a running one. Only the same experiment on another host
     may, because it replaces a lost machine. Raises ConfigError, MirrorError."""
-    if (writer := Writer.of(store)) is None or writer.has_ended(held):
+    writer = Writer.of(store)
+    if writer is None or writer.has_ended(held):
         return
     keys = identity.differences(writer.experiment)
-    if held and (own := Lineage.of(job.run_folder)) and len(own.rollbacks) > len(held.rollbacks):
+    own = Lineage.of(job.run_folder) if held else None
+    if held and own and len(own.rollbacks) > len(held.rollbacks):
         keys = [*keys, "a rollback"]
     is_twin = not held and writer.is_here and writer.folder != str(job.run_folder.path)
     if is_twin or (keys and (writer.is_here or writer.renews(store))):
-        differs = f", which differs in {', '.join(keys)}" * bool(keys)
+        differs = f", which differs in {', '.join(keys)}" if keys else ""
         raise ConfigError(
             f"the mirror {store.url} belongs to the job that is running in {writer}{differs}: end "
             f"that job, or name another {KEY}"

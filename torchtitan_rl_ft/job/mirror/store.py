@@ -169,7 +169,8 @@ class Store:
         except FileNotFoundError as e:
             above = posixpath.dirname(path) if path.startswith("/") else path.partition("/")[0]
             # s3fs gives a cause only for an error of the server. Keys may not reach the bucket.
-            if e.__cause__ if self._is_s3 else not (folder or fs.isdir(above)):
+            lacks_parent = e.__cause__ if self._is_s3 else not (folder or fs.isdir(above))
+            if lacks_parent:
                 raise NotADirectoryError(f"{above} does not exist: create or mount it") from None
             return {}
         if any(entry["name"] == path for entry in found):
@@ -253,7 +254,10 @@ class Store:
 
     def _result[T](self, future: Future[T], limit_s: float, transfer: _Transfer | None = None) -> T:
         began_s = time.monotonic()
-        while not (done := wait([future], CHECK_S).done):
+        while True:
+            done = wait([future], CHECK_S).done
+            if done:
+                break
             self.check()
             if time.monotonic() - (transfer.moved_s if transfer else began_s) > limit_s:
                 break

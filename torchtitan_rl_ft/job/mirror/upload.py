@@ -67,7 +67,9 @@ class Uploader:
         journal = self._journal_to_send(own, held, ending)
         self.claim.wanted = True
         if journal is None:
-            return None if ending else self.claim.renew()  # shows early whether the job may write
+            if not ending:
+                self.claim.renew()  # shows early whether the job may write
+            return
         self._unfinished = True
         self.claim.take(held, make_room=lambda: self.store.remove(self._strays(found)))
         with captured(self._job, self._redactor, self._blocks.damaged) as capture:
@@ -173,22 +175,28 @@ class Uploader:
             entries |= exports.placed(export, step, described, held)
             sources |= own
         coming = exports.wholes(entries.values())
-        self._remove(unused := exports.unused(held, coming))
+        unused = exports.unused(held, coming)
+        self._remove(unused)
         is_new = not coming.issubset(held.exported)
         held = replace(held, exported=sorted({*held.exported, *coming} - unused))
         if is_new:  # so that the next job finds what a kill leaves
             self._commit(held, found)
-        if records := {name: sources[name] for name, e in entries.items() if not e.whole}:
+        records = {name: sources[name] for name, e in entries.items() if not e.whole}
+        if records:
             self._blocks.send(records)
-        for name in (absent := self._absent(entries)):
-            assert (file := sources[name].file) is not None
+        absent = self._absent(entries)
+        for name in absent:
+            file = sources[name].file
+            assert file is not None
             self.store.write_large(entries[name].whole, file)
             self._blocks.sent_bytes += entries[name].size
-        if absent and (lost := self._absent(entries)):
+        lost = self._absent(entries) if absent else []
+        if lost:
             raise MirrorError(f"the mirror {self.store.url} has not kept {lost[0]}")
         files = {name: e for name, e in held.files.items() if name in capture.sources} | entries
         if ending or files != held.files:
-            self._commit(held := replace(held, files=files, ending=ending), found)
+            held = replace(held, files=files, ending=ending)
+            self._commit(held, found)
         self._remove(exports.unused(held))
         self._tidy(found)
 

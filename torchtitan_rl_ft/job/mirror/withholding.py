@@ -39,7 +39,8 @@ def _in_event(line: bytes) -> bytes:
     if _DETAIL.match(line) and b'"cause":' not in line and line.count(b'{"wall_s":') == 1:
         return line
     fitting = b""
-    if (event := parse_event(line)) is not None:
+    event = parse_event(line)
+    if event is not None:
         event = outlined(event)
         causes = event.cause, event.cause and "-", None  # a short one leaves no room for WITHHELD
         texts = (replace(event, cause=cause).to_line() for cause in causes)
@@ -86,7 +87,7 @@ def in_config(config: Path, redactor: Redactor) -> bytes:
     for _, key, table in marked_values(values, PLUGIN):
         specs = table[key.name]
         is_one = isinstance(specs, str)
-        table[key.name] = _without_options(specs) if is_one else [*map(_without_options, specs)]
+        table[key.name] = _without_options(specs) if is_one else list(map(_without_options, specs))
     for table in (values.get("environment", {}), *values.get("data", {}).get("sets", ())):
         options = table.get("options", {})
         options |= {name: HIDDEN for name, value in options.items() if _has_text(value)}

@@ -90,7 +90,8 @@ class Planner:
         if not job.sections.job.use_gpus:
             return Chosen(job, summary(job, "the CPU"))
         search = self.search(job, hosts)
-        if (session := kept_keys(job) if kept else None) is None:
+        session = kept_keys(job) if kept else None
+        if session is None:
             return _afresh(search)
         # If the run needs other engines, the session refuses it, and says how to end them.
         last = assign(widened(recorded_layout(job)), search.fixed)
@@ -119,7 +120,8 @@ def _is_valid(job: Resolved) -> bool:
 
 
 def _afresh(search: Search) -> Chosen:
-    if (job := search.best() or search.nearest()) is None:
+    job = search.best() or search.nearest()
+    if job is None:
         return Chosen(search.job, no_layout(search), fits=False)
     return Chosen(job, summary(job, machine(search)))
 
@@ -129,7 +131,8 @@ def _around(search: Search, session: Mapping[str, Any], kept: Nodes) -> Chosen |
     if fixed | dict(search.fixed) != fixed:  # the run needs other engines
         return None
     search = replace(search, fixed=fixed, kept=kept)
-    if (job := search.best()) is None:
+    job = search.best()
+    if job is None:
         return None
     where = f"{machine(search)}, with the kept session's engines"
     return Chosen(job, summary(job, where), keeps_engines=True)

@@ -81,7 +81,8 @@ def findings(start: Start) -> Iterator[Finding]:
         found.require()
     if found.layout is not None:
         start.cluster, start.job = found.layout, found.layout.resolved
-        if (chosen := found.layout.chosen) and chosen.fits:
+        chosen = found.layout.chosen
+        if chosen and chosen.fits:
             yield Finding("layout", FACT, chosen.text)
         # The nodes may have changed values. `run` has already looked for the input files.
         yield from key_rules.problems(start.job)
@@ -111,7 +112,8 @@ def _survey_for(start: Start) -> Survey:
 
 def of_session(start: Start) -> None:
     """Find out whether an earlier job's session is on this cluster, on another one, or lost."""
-    if (settings := start.job.sections.cluster).on_ray:
+    settings = start.job.sections.cluster
+    if settings.on_ray:
         start.session_lost = Session(start.job).is_lost(connect(settings.address))
 
 

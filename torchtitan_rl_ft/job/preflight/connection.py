@@ -31,7 +31,8 @@ def connect(address: str) -> Any:
     where, target = "cluster.address", address
     if address == "auto" and os.environ.get("RAY_ADDRESS"):
         where, target = "RAY_ADDRESS", os.environ["RAY_ADDRESS"]
-    if problem := address_problem(target) or _absence(target):
+    problem = address_problem(target) or _absence(target)
+    if problem:
         raise ConfigError(like(problem, f"{problem}: {where} = {target!r}"))
     with _environment(_ONE_ATTEMPT):
         from torchtitan_rl_ft.supervisor.launchers import ray_cluster

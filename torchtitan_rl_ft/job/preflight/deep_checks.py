@@ -78,7 +78,8 @@ def _check_model(resolved: Resolved, config: Any, lora: Lora | None) -> str:
     from torchtitan_rl_ft.trainer.losses.own_loss import load_loss
     from torchtitan_rl_ft.trainer.optimizers import RLOptimizers
 
-    if spec := resolved.sections.rl.loss_function:
+    spec = resolved.sections.rl.loss_function
+    if spec:
         load_loss(spec)
     model_config = config.model_spec.model
     try:

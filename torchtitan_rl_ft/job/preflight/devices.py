@@ -30,7 +30,8 @@ def settle_device(job: Resolved) -> None:
 def require_gpus(sections: Sections, role: str | None) -> None:
     """Raises ConfigError if some GPUs are visible, but too few for `role` (None: the whole job)."""
     plan = JobPlan.of(sections)
-    if plan.on_cluster or not (gpus := visible_gpus()):
+    gpus = () if plan.on_cluster else visible_gpus()
+    if not gpus:
         return
     if role is None:
         plan.on_host(gpus)
@@ -53,7 +54,8 @@ def trainer_env(sections: Sections) -> dict[str, str]:
     if plan.on_cluster or len(gpus) in (0, plan.trainers.ranks):
         return {}
     name, needed = plan.trainers.name(ft.replica_id), plan.devices_needed
-    if len(gpus) < needed or not (own := plan.on_host(gpus).gpus.get(name)):
+    own = plan.on_host(gpus).gpus.get(name) if len(gpus) >= needed else None
+    if not own:
         raise ConfigError(
             f"{name} sees {len(gpus)} GPUs: set CUDA_VISIBLE_DEVICES to its own "
             f"{plan.trainers.ranks}, or to the {needed} of the whole job"

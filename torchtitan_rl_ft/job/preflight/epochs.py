@@ -42,12 +42,16 @@ def with_steps(job: Resolved, warn: Warn, *, starting: bool = False) -> Resolved
             f"no step of {batch}: add data or epochs, or lower {job.where('rl.groups_per_step')}"
         )
     why = f"{EPOCHS} = {rl.epochs:g} of {prompts:,} prompts, {batch} a step"
-    if surplus := _surplus(job, batch, warn, before):
+    surplus = _surplus(job, batch, warn, before)
+    if surplus:
         steps = max(1, (steps * batch - surplus) // batch)
         why += ", after steps of another size"
     if before:
         steps, why = before + steps, f"{why}, after the {before} steps of earlier stages"
-    overridden = job.origins[EPOCHS].source is Source.COMMAND_LINE is not job.origins[STEPS].source
+    overridden = (
+        job.origins[EPOCHS].source is Source.COMMAND_LINE
+        and job.origins[STEPS].source is not Source.COMMAND_LINE
+    )
     if job.given(STEPS) and not overridden:
         if job.get(STEPS) != steps:
             warn(f"the shorter of {job.where(STEPS)} and {steps} steps ({why}) applies")

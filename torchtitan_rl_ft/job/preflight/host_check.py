@@ -88,7 +88,8 @@ def engine_host_problem(python: str) -> str | None:
         sign = missing_gpus()
         return sign and f'no GPU is visible, because {sign}; CUDA_VISIBLE_DEVICES="" uses the CPU'
     trial = _probe(python or sys.executable, takes_turns=False)
-    if old := [name for name, _ in filter(old_gpus.is_old, trial.models)]:
+    old = [name for name, _ in filter(old_gpus.is_old, trial.models)]
+    if old:
         return f"SGLang's kernels do not run on the {old[0]}: hide it with CUDA_VISIBLE_DEVICES"
     return trial.problem or environment.host_problem(python)
 
@@ -105,9 +106,11 @@ class Trial(NamedTuple):
 def _probe(python: str, *, takes_turns: bool) -> Trial:
     """A broken driver may hang or crash the child. Python's own errors are the installation's."""
     command = [python, str(environment.PROGRAMS / "cuda_probe.py"), str(len(visible_gpus()))]
+    if takes_turns:
+        command.append("--memory-saver")
     try:
         env = os.environ | (environment.cuda_runtime(python) if takes_turns else {})
-        done = run_briefly(command + ["--memory-saver"] * takes_turns, PROBE_TIMEOUT_S, env)
+        done = run_briefly(command, PROBE_TIMEOUT_S, env)
     except (OSError, subprocess.TimeoutExpired) as e:
         failure = str(e)
         may_pass = not isinstance(e, FileNotFoundError | PermissionError)
@@ -139,7 +142,8 @@ def old_gpu_problem(sections: Sections, offered: int | None = None) -> str | Non
 
 def missing_gpus() -> str | None:
     """The sign that this host should have more GPUs than are visible, if there is one."""
-    mask = os.environ.get(variable := mask_variable(os.environ))
+    variable = mask_variable(os.environ)
+    mask = os.environ.get(variable)
     named = [entry.strip() for entry in (mask or "").split(",")]
     if mask is not None and not _NAMES_A_GPU.match(named[0]):  # the user has hidden them
         return None
@@ -206,10 +210,12 @@ def capacity_findings(job: Resolved, model: ModelSize | None) -> Iterator[Findin
         yield warning(too_few_files)
     for disk in _volumes(job, model):
         uses, folder = disk.uses, _existing(disk.uses[0].folder)
-        if not (run := job.run_folder.path).exists() and uses[0].folder.is_relative_to(run):
+        run = job.run_folder.path
+        if not run.exists() and uses[0].folder.is_relative_to(run):
             folder = run  # as `run` names it, having made it
         room = f"{folder} has {amount(disk.free)} free"
-        room += f", besides the {amount(disk.held)} that these already take" * bool(disk.held)
+        if disk.held:
+            room += f", besides the {amount(disk.held)} that these already take"
         remedy = "free some space, move job.dump_folder, or lower checkpoint.keep_latest_k"
         if limited_by_disk(job):
             remedy = "free some space, or move job.dump_folder"
@@ -227,8 +233,10 @@ def capacity_findings(job: Resolved, model: ModelSize | None) -> Iterator[Findin
 
 
 def _volumes(job: Resolved, model: ModelSize | None) -> Iterator[_Volume]:
+    if model is None:
+        return
     by_device: dict[int, list[DiskUse]] = defaultdict(list)
-    for use in disk_uses(job, model) if model else ():
+    for use in disk_uses(job, model):
         by_device[_existing(use.folder).stat().st_dev].append(use)
     for uses in by_device.values():
         total, _, free = disk_usage(_existing(uses[0].folder))
@@ -254,7 +262,8 @@ def open_files_warning(job: Resolved) -> str | None:
     for each sample."""
     groups, ft = peak_groups(job), job.sections.fault_tolerance
     needed = groups + peak_load(job) + 2 * ft.replica_groups * ft.ranks_per_group + OTHER_FILES
-    if (limit := open_files.raise_limit()) >= needed:
+    limit = open_files.raise_limit()
+    if limit >= needed:
         return None
     return (
         f"{groups:,} concurrent prompt groups need up to {needed:,} open files, but this host "

@@ -207,7 +207,8 @@ def opened(resolved: Resolved, *, may_be_missing: bool = False) -> Generator[Inp
     in for a model that is not on this machine."""
     with tempfile.TemporaryDirectory() as scratch, contextlib.redirect_stdout(sys.stderr):
         folder = converted_preview(resolved, Path(scratch), required=not may_be_missing)
-        if stand_in := may_be_missing and not folder.exists():
+        stand_in = may_be_missing and not folder.exists()
+        if stand_in:
             folder = make_tiny_model(Path(scratch) / "stand-in", 0)
         codec = load_codec(resolved, folder)
         if not stand_in:
@@ -254,15 +255,17 @@ async def _episodes(
     ) as environments:
         assert environments is not None
         for name, environment in environments.by_set.items():
-            replies = replies_of(view := inputs.by_set[name])
+            view = inputs.by_set[name]
+            replies = replies_of(view)
             with naming_set(name):
                 episode = await preview_episode.play(view, environment, replies)
             repeats = replays and replies and environment.pool.recovery == "replay"
-            if (end := episode.state.end) and end.outcome == "failed":
+            end = episode.state.end
+            if end and end.outcome == "failed":
                 repeats = False
                 warn(printable(preview_episode.UNCHECKED + end.error))
             played[name] = episode, await preview_episode.replay(episode, warn) if repeats else None
-    starts = {name: start for name, (each, _) in played.items() if (start := each.state.start)}
+    starts = {name: each.state.start for name, (each, _) in played.items() if each.state.start}
     found = _facts(replace(inputs, starts=starts), warn)
     by_set: dict[str, dict[str, Any]] = {name: {} for name in inputs.by_set}
     for name in played:
@@ -288,7 +291,8 @@ def _facts(inputs: Inputs, warn: Warn) -> dict[str, Any]:
     data, codec, lengths = inputs.dataset, inputs.codec, inputs.lengths
     (first,) = inputs.prompts(1)
     text, ids = first.text, codec.encode_prompt(first.text)
-    if start := inputs.start:
+    start = inputs.start
+    if start:
         text, ids = "\n\n".join(str(m.get("content")) for m in start.messages), start.prompt_ids
     sees, sets = bool(codec.images(text)), _set_facts(inputs)
     unknown = codec.unknown_tokens(MARK.sub("", text) if sees else text)
@@ -442,7 +446,8 @@ def describe_rows(found: dict[str, Any]) -> str:
     rows += f" with {found['images']['count']:,} images" if "images" in found else ""
     sets = ", ".join(f"{s['name']} {s['prompts']}" for s in found["eval_sets"] if s["name"])
     text = f"{rows}, {found['eval_prompts']} prompts for evaluation" + (sets and f" ({sets})")
-    if asking := found["asking_rows"]:
+    asking = found["asking_rows"]
+    if asking:
         text += f"; not training on {asking:,} rows that ask an evaluation question"
     return text
 

@@ -80,7 +80,8 @@ class ClusterLayout:
         ]
         total = sum(member.node.total.get(resource, 0) for member in members)
         busy = 0 if kept else total - sum(host.free for host in hosts)
-        if chosen := planner.on_cluster(resolved, hosts, kept) if planner else None:
+        chosen = planner.on_cluster(resolved, hosts, kept) if planner else None
+        if chosen:
             if not chosen.fits:
                 if busy > 0:
                     text = f"{busy:g} of {total:g} GPUs are {_BUSY}, and {chosen.text}"
@@ -102,7 +103,9 @@ class ClusterLayout:
         if self.chosen and not self.chosen.fits:
             return without + self.chosen.text
         if self.plan is None or (self.shortage and not resuming):
-            hint = layout_hint(self.resolved.sections) * self.resolved.sections.job.use_gpus
+            hint = (
+                layout_hint(self.resolved.sections) if self.resolved.sections.job.use_gpus else ""
+            )
             return f"{without}{self.shortage}: {MORE_ROOM}{hint}"
         return spanning_problem(self.resolved, self.plan.trainers.nodes)
 

@@ -105,11 +105,12 @@ def _source_digest() -> str:
 
 def version_problem(members: Sequence[SurveyedNode], own: Mapping[str, str]) -> str | None:
     def differences(member: SurveyedNode) -> str | None:
-        found = [
-            f"{name} is {theirs} (this command has {'none' if ours == MISSING else ours})"
-            for name, ours in own.items()
-            if (theirs := member.versions.get(name, MISSING)) != ours
-        ]
+        found = []
+        for name, ours in own.items():
+            theirs = member.versions.get(name, MISSING)
+            if theirs != ours:
+                shown = "none" if ours == MISSING else ours
+                found.append(f"{name} is {theirs} (this command has {shown})")
         return f"{listed(found)}: {SAME_INSTALL}" if found else None
 
     return first_problem((member.node.name, differences(member)) for member in members)
@@ -136,7 +137,8 @@ def memory_monitor_warning(members: Sequence[SurveyedNode]) -> str | None:
 def name_problem(members: Sequence[SurveyedNode]) -> str | None:
     first: dict[str, SurveyedNode] = {}
     for member in members:
-        if (other := first.setdefault(member.node.name, member)).machine != member.machine:
+        other = first.setdefault(member.node.name, member)
+        if other.machine != member.machine:
             return (
                 f"the nodes at {other.node.address} and {member.node.address} are different "
                 f"machines with the same host name, {member.node.name}: give each its own"

@@ -24,7 +24,8 @@ def is_old(model: Model) -> bool:
 def problem(models: Sequence[Model], sections: Sections, offered: int | None) -> str | None:
     """`models` describe the visible GPUs, of which only those count that the job would use.
     `offered` is the number that Ray may give to its roles, if this host is a node."""
-    if not (old := [n for n, model in enumerate(models) if is_old(model)]):
+    old = [n for n, model in enumerate(models) if is_old(model)]
+    if not old:
         return None
     gpus, used = visible_gpus(), _used(sections) if offered is None else range(offered)
     by_model: dict[str, list[str]] = {}
@@ -33,11 +34,17 @@ def problem(models: Sequence[Model], sections: Sections, offered: int | None) ->
         by_model.setdefault(f"{name}, compute capability {major}.{minor}", []).append(gpus[n].id)
     if not by_model:
         return None
-    named = [f"GPU{'s' * (len(ids) > 1)} {listed(ids)} ({kind})" for kind, ids in by_model.items()]
+    named = [
+        f"{'GPUs' if len(ids) > 1 else 'GPU'} {listed(ids)} ({kind})"
+        for kind, ids in by_model.items()
+    ]
     remedy = "use newer GPUs, such as the A10, L4, A100 or H100"
-    if others := [gpu for n, gpu in enumerate(gpus) if n not in old]:
+    others = [gpu for n, gpu in enumerate(gpus) if n not in old]
+    if others:
         ((variable, mask),) = only(others).items()
-        remedy = f"set {variable}={mask}" + " for `ray start`" * (offered is not None)
+        remedy = f"set {variable}={mask}"
+        if offered is not None:
+            remedy += " for `ray start`"
     remedy += (
         ", or set job.use_gpus = false"
         if offered is None

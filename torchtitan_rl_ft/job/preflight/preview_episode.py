@@ -76,7 +76,8 @@ async def _play(
     finally:
         episode.close()
     # An agent that parses a frozen group's reply cannot be blamed for failing on the stand-in.
-    if (played := episode.transcript) and played.outcome == "failed" and not state.frozen_replies:
+    played = episode.transcript
+    if played and played.outcome == "failed" and not state.frozen_replies:
         detail = f", with the columns {listed(list(prompt.columns))}" if prompt.columns else ""
         if played.turns:
             detail = f", after the reply {excerpt(replies[played.turns - 1])}"
@@ -88,7 +89,8 @@ async def _play(
 async def replay(episode: EnvironmentEpisode, warn: Warn) -> str:
     """Replay the episode as a recovery would. Returns the first difference, or an empty string."""
     await asyncio.sleep(CLOCK_TICK_S)
-    if difference := await episode.try_replay():
+    difference = await episode.try_replay()
+    if difference:
         warn(printable(f"after a fault, this episode would start over, because {difference}"))
     return difference or ""
 
@@ -157,11 +159,14 @@ def episode_rows(found: dict[str, Any]) -> Iterator[tuple[str, str]]:
         yield f"reply {n}", f"[{turn['reply_tokens']} tokens, with loss{where}]\n{turn['reply']}"
         if found["tools"] or turn["calls"]:
             yield f"calls {n}", "\n".join(map(_call, turn["calls"])) or "none"
-        if refused := turn["refused_requests"]:
+        refused = turn["refused_requests"]
+        if refused:
             yield f"too long {n}", f"{refused} of the agent's requests got context_length_exceeded"
-        if tokens := turn["observation_tokens"]:
+        tokens = turn["observation_tokens"]
+        if tokens:
             use = "no loss" if n < len(found["turns"]) else "left out because no reply follows"
-            if shared := turn["shared_tokens"]:
+            shared = turn["shared_tokens"]
+            if shared:
                 use += f", after the first {shared} of the conversation's last row"
             if turn["cut_messages"]:
                 use += ", cut to environment.max_observation_tokens"
@@ -172,12 +177,14 @@ def episode_rows(found: dict[str, Any]) -> Iterator[tuple[str, str]]:
             yield f"step reward {n}", f"{turn['reward']:g}"
     why = found["error"] or _OUTCOMES.get(found["outcome"])
     yield "outcome", found["outcome"] + (f": {why}" if why else "")
-    if (difference := found["replay_difference"]) is not None:
+    difference = found["replay_difference"]
+    if difference is not None:
         yield "replay", difference or "a new instance gave the same results"
 
 
 def _call(call: dict[str, Any]) -> str:
-    if error := call.get("error"):
+    error = call.get("error")
+    if error:
         return f"not run: {error}"
     function = call["function"]
     return f"{function['name']} {json.dumps(function['arguments'], ensure_ascii=False)}"

@@ -63,10 +63,11 @@ def first_problem(found: Iterable[tuple[str, str | None]]) -> str | None:
     for name, problem in found:
         if problem is not None:
             nodes[problem].append(name)
-    for problem in sorted(nodes, key=is_transient):
-        names = nodes[problem]
-        return like(problem, f"on node{'s' * (len(names) > 1)} {listed(names)}, {problem}")
-    return None
+    if not nodes:
+        return None
+    problem = min(nodes, key=is_transient)
+    where = "nodes" if len(nodes[problem]) > 1 else "node"
+    return like(problem, f"on {where} {listed(nodes[problem])}, {problem}")
 
 
 async def ask_all(

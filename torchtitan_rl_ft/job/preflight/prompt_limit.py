@@ -36,7 +36,8 @@ def with_room_for_prompts(job: Resolved, *, joins: bool) -> Resolved:
                 job = job.with_prompt_limit(earlier.get(KEY), earlier.origins[KEY].detail)
             if joins or job.sections.rollout.drop_long_prompts:
                 return job
-        if (tokens := _needed(job)) > job.get(KEY):
+        tokens = _needed(job)
+        if tokens > job.get(KEY):
             raised = job.with_prompt_limit(tokens, "room for the longest prompt that fits")
             before, after = key_rules.problems(job), key_rules.problems(raised)
             if len(after) <= len(before):  # another key may rule out longer samples

@@ -24,7 +24,8 @@ def warnings(weights: WeightsSection, nodes: Sequence[SurveyedNode]) -> Iterator
     if weights.tls_excludes_rdma:  # the user has chosen TCP
         return
     using = [m for m in nodes if _uses_rdma(weights, m)]
-    if text := first_problem((m.node.name, _LOCK_LIMIT) for m in using if m.limits_locked_memory):
+    text = first_problem((m.node.name, _LOCK_LIMIT) for m in using if m.limits_locked_memory)
+    if text:
         yield text
     lacking = [m.node.name for m in nodes if not m.rdma_ports]
     # With "rdma", the check of each node refuses one that lacks ports.

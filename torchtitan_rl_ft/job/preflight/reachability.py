@@ -48,7 +48,8 @@ async def problem(sections: Sections, probes: Sequence[NodeProbe]) -> str | None
         *(p.call(listen, p.node.id, p.node.address, ucx) for p in probes)
     )
     failed = zip((probe.node.name for probe in probes), listeners, strict=True)
-    if found := first_problem((name, why) for name, why in failed if isinstance(why, str)):
+    found = first_problem((name, why) for name, why in failed if isinstance(why, str))
+    if found:
         return found
     names = {probe.node.id: probe.node.name for probe in probes}
 

@@ -29,13 +29,17 @@ def admit(start: Start, stack: contextlib.ExitStack) -> Resolved | None:
         runner.require(start, Need.MODEL)
     if completion.nothing_left(job, start.mirrored):
         return None
-    start.size = (size := policy_size(job)) and start.with_images(size)
-    if on_ray := job.sections.cluster.on_ray:
+    size = policy_size(job)
+    start.size = start.with_images(size) if size else None
+    on_ray = job.sections.cluster.on_ray
+    if on_ray:
         stack.enter_context(local_synced_folder(job.run_folder.path))
         stack.enter_context(cluster.request_scope(job))
         Session(job).forget_if_lost(cluster.connect(job.sections.cluster.address))
-    elif start.session_lost and (session := Session(job)).idle():
-        session.discard()
+    elif start.session_lost:
+        session = Session(job)
+        if session.idle():
+            session.discard()
     transport.reclaim_memory(job)
     runner.require(start, Need.NODES)
     if on_ray:

@@ -27,7 +27,8 @@ share only one of them between hosts."""
 async def run_folder_problem(resolved: Resolved, probes: Sequence[NodeProbe]) -> str | None:
     """A folder of the same name proves nothing, so each node must write into a new one."""
     run = resolved.run_folder.path
-    if problem := sharing_problem(run):
+    problem = sharing_problem(run)
+    if problem:
         return problem
     folders = {"job.dump_folder": run}
     if resolved.get("checkpoint.enable"):
@@ -41,9 +42,12 @@ async def run_folder_problem(resolved: Resolved, probes: Sequence[NodeProbe]) ->
         except OSError as e:
             return f"this host cannot write to {existing} ({e.strerror}): change {key}"
         with nonce:
-            if problem := await ask_all(probes, write_problem, Path(nonce.name), folder, key):
+            problem = await ask_all(probes, write_problem, Path(nonce.name), folder, key)
+            if problem:
                 return problem
-            if folder == run and (problem := await _try_locks(probes, Path(nonce.name), run)):
+            if folder == run:
+                problem = await _try_locks(probes, Path(nonce.name), run)
+            if problem:
                 return problem
     return None
 
@@ -91,7 +95,8 @@ async def model_problem(resolved: Resolved, probes: Sequence[NodeProbe]) -> str 
     for path, key, table in marked_values(resolved.values, NODE_FOLDER):
         for name in filter(os.path.isdir, paths_of(table[key.name])):
             folder = Path(name).absolute()
-            if problem := await ask_all(probes, copy_problem, folder, file_sizes(folder), path):
+            problem = await ask_all(probes, copy_problem, folder, file_sizes(folder), path)
+            if problem:
                 return problem
     return None
 

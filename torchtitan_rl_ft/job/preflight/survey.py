@@ -66,7 +66,8 @@ class Survey:
 
     def require(self) -> ClusterLayout:
         """Raises ConfigError with the first problem, and the first that a restart would meet."""
-        if found := list(filter(None, self.problems.values())):
+        found = list(filter(None, self.problems.values()))
+        if found:
             raise ConfigError(dict.fromkeys([found[0], min(found, key=is_transient)]))
         assert self.layout is not None
         return self.layout
@@ -127,7 +128,8 @@ class Surveyor:
     async def _wait_for_nodes(self, wait_s: float, say: Callable[[str], None]) -> Survey:
         kept, end_s, once = await self._kept_engines(), time.monotonic() + wait_s, Once()
         while True:
-            self._joined = len(nodes := await self._meet_nodes())
+            nodes = await self._meet_nodes()
+            self._joined = len(nodes)
             survey, expected = self._judge(nodes, kept), self._settings.expected_nodes
             survey.warnings += bad_nodes.warnings(self._resolved, nodes)
             if survey.layout is None or any(survey.problems.values()):
@@ -181,21 +183,23 @@ class Surveyor:
         excluded = {n.name: n for n in nodes if n.is_among(self._settings.exclude_nodes)}
         kept = {role: [name for name in on if name not in excluded] for role, on in kept.items()}
         nodes = bad_nodes.without_excluded(self._resolved, nodes)
-        if problem := node_facts.address_problem(nodes):
+        problem = node_facts.address_problem(nodes)
+        if problem:
             return Survey(problems={"addresses": problem})
-        if isinstance(error := self._answers[nodes[0].id], Failed):
+        error = self._answers[nodes[0].id]
+        if isinstance(error, Failed):
             return Survey(problems={"nodes": _head_problem(error)})
         answers = [(node, self._answers[node.id]) for node in nodes]
         members = [replace(m, node=node) for node, m in answers if isinstance(m, SurveyedNode)]
         layout = ClusterLayout.of(
-            self._resolved, members, kept, self._planner, [*excluded.values()]
+            self._resolved, members, kept, self._planner, list(excluded.values())
         )
         # Ray lists a node that has rebooted twice, until it notices that the first is dead.
         names, resources = {member.node.name for member in members}, {"GPU", layout.resource}
         failed = [
             (node, error)
             for node, error in answers
-            if isinstance(error, Failed) and node.name not in names and resources & {*node.total}
+            if isinstance(error, Failed) and node.name not in names and resources & set(node.total)
         ]
         silent = [str(error) for _, error in failed if isinstance(error, Silent)]
         broken = first_problem((node.name, _import_problem(error)) for node, error in failed)
@@ -211,7 +215,8 @@ class Surveyor:
             problems["node GPUs"] = node_facts.gpu_problem(layout.members)
         warnings = silent if self._resuming else []
         with_devices = [m for m in layout.members if m.node.total.get(layout.resource)]
-        if warning := node_facts.memory_monitor_warning(with_devices):
+        warning = node_facts.memory_monitor_warning(with_devices)
+        if warning:
             warnings.append(warning)
         return Survey(layout, problems, warnings)
 
@@ -234,10 +239,14 @@ class Surveyor:
         """Whether trainers, engines and weight servers can run on the nodes that have devices."""
         resolved, rollout = layout.resolved, layout.resolved.sections.rollout
         probes = [probe for probe in probes if probe.node.total.get(layout.resource)]
-        if resolved.sections.job.use_gpus and (problem := await self._try_gpus(survey, probes)):
+        problem = await self._try_gpus(survey, probes) if resolved.sections.job.use_gpus else None
+        if problem:
             return problem
         needs_tools = JobPlan.of(resolved.sections).count("engine") and rollout.engine_python
-        if needs_tools and (problem := await ask_all(probes, host_problem, rollout.engine_python)):
+        problem = (
+            await ask_all(probes, host_problem, rollout.engine_python) if needs_tools else None
+        )
+        if problem:
             return problem
         if layout.plan is None:  # the check of the room refuses the job
             return None

@@ -36,10 +36,12 @@ async def findings(job: Resolved, plan: JobPlan, probes: Sequence[NodeProbe]) ->
 
     async def ask(probe: NodeProbe) -> None:
         name, address = probe.node.name, probe.node.address
-        if (problem := await probe.call(node_problem, whole, address)) is None:
+        problem = await probe.call(node_problem, whole, address)
+        if problem is None:
             return
         own = replace(whole, nbytes=round(whole.nbytes * part_held(plan, name)))
-        if found := problem if own == whole else await probe.call(node_problem, own, address):
+        found = problem if own == whole else await probe.call(node_problem, own, address)
+        if found:
             problems[name] = found
         else:
             warnings[name] = f"{TOO_SMALL_FOR_A_MOVE} {problem}"
@@ -54,7 +56,8 @@ def _first(by_node: dict[str, str]) -> list[str]:
 
 def _parameters(job: Resolved) -> int:
     """Of a version. `check` has not fetched a hub model's weights, so it uses their dimensions."""
-    if stored := stored_parameters(model_folder(job)):
+    stored = stored_parameters(model_folder(job))
+    if stored:
         return stored
     with tempfile.TemporaryDirectory() as scratch, contextlib.suppress(ConfigError):
         size = size_of(preview_folder(job, Path(scratch)))

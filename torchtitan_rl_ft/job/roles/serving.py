@@ -147,7 +147,8 @@ def _problem(sections: Sections, commands: SGLangCommands) -> str | None:
     interpreter."""
     rollout = sections.rollout
     for group in engine_groups(rollout):
-        if (problem := check_model_folder(commands.model_path(group))) is not None:
+        problem = check_model_folder(commands.model_path(group))
+        if problem is not None:
             return f"group {group.name}: {problem}" if rollout.groups else problem
     return None if JobPlan.of(sections).on_cluster else interpreter_problem(rollout, os.environ)
 
@@ -205,7 +206,8 @@ async def _serve(resolved: Resolved, commands: SGLangCommands, events: EventLog)
         reaper = ReaperProcess(ownership, events)
         await reaper.open()
         stack.push_async_callback(service.close)
-        if (gate := service.gate) is not None:
+        gate = service.gate
+        if gate is not None:
             await stack.enter_async_context(gate.opened(patient=ownership.record.published))
         await service.open(ownership.job_id)
         ownership.on_handover = service.lending.reclaim
@@ -247,7 +249,8 @@ async def _serve(resolved: Resolved, commands: SGLangCommands, events: EventLog)
         folder.register(NAME, url)
         stack.callback(lambda: RunFolder(ownership.record.run_folder).unregister(NAME))
         ev.emit(events, ev.Ready, url=url)
-        if reason := await _until_stopped(service, ownership, reaper, stop):
+        reason = await _until_stopped(service, ownership, reaper, stop)
+        if reason:
             ev.emit(events, ev.Session, phase="expire", cause=reason, session=session.id)
             stop.set()
         if gate is not None:
@@ -355,8 +358,9 @@ async def _until_stopped(
         # A restarted role would have new budgets, and the job would never end.
         never_up = isinstance(e, PoolFailed) and e.never_up
         permanent = isinstance(e, PoolFailed) and e.permanent
-        if (owner := ownership.record.owner) is not None and not permanent:
-            cause = f"{fatal.NOT_NOW * never_up}serving: {e}"
+        owner = ownership.record.owner
+        if owner is not None and not permanent:
+            cause = f"{fatal.NOT_NOW if never_up else ''}serving: {e}"
             fatal.declare(RunFolder(owner.run_folder), ExitCode.FAILED, cause)
         raise
 

@@ -124,7 +124,8 @@ def _prepare_and_run(
     with run_lock.exclusive(folder, wait=wait), contextlib.ExitStack() as stack:
         checked.job = ray_job.settle(resolved)
         code = checked.code if checked.job is resolved else None  # else the files have moved
-        if (admitted := admit(checked, stack)) is None:
+        admitted = admit(checked, stack)
+        if admitted is None:
             return _report_complete(checked.job, notifier)
         resolved = admitted
         upgrade(folder)  # only now, because a job that is refused leaves the run as it was

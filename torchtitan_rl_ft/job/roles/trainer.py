@@ -169,7 +169,8 @@ def main(resolved: Resolved) -> int:
     if not is_supervised():  # otherwise the supervisor has selected the GPUs
         env |= trainer_env(resolved.sections)
     command = [sys.executable, *RANK_COMMAND]
-    if len(ranks := local_ranks(env)) == 1:
+    ranks = local_ranks(env)
+    if len(ranks) == 1:
         execute(command, rank_env(env, ranks[0]))
     inherited = fork_own_server()  # before this process has threads or open files
     recovery = resolved.sections.recovery
@@ -228,7 +229,8 @@ def _regrouping(
 
 
 def _drop_torchft_variables(folder: RunFolder, name: str) -> None:
-    if not (stale := library_env.torchft_overrides(os.environ)):
+    stale = library_env.torchft_overrides(os.environ)
+    if not stale:
         return
     for key in stale:
         del os.environ[key]
@@ -286,7 +288,8 @@ class RankGroup:
             try:
                 for rank in local_ranks(self._env):
                     await self._start(place, rank, {})
-                if (failed := await self._first_failure(place, stop)) is not None:
+                failed = await self._first_failure(place, stop)
+                if failed is not None:
                     await self._stop_ranks()
                     return failed
             finally:
@@ -331,11 +334,10 @@ class RankGroup:
                 return 128 + signal.SIGTERM
             if finished and lost:  # a finished rank will not come to another rendezvous
                 return _exit_code(next(iter(lost.values())))
-            if (
-                not finished
-                and self._regrouping
-                and (env := self._regrouping.next_env(self._ranks, lost))
-            ):
+            if finished or not self._regrouping:
+                continue
+            env = self._regrouping.next_env(self._ranks, lost)
+            if env:
                 for rank in sorted(lost):
                     await self._start(place, rank, env)
                 lost.clear()

@@ -70,12 +70,15 @@ def stopped(folder: RunFolder, *, to_write: bool) -> Generator[None]:
                 time.sleep(run_lock.LOCK_RETRY_S)  # `status` holds it for a moment
             if not files.lock(lock, shared=not to_write):
                 host = os.pread(lock.fileno(), 255, 0).decode(errors="replace")
-                raise running(f"a job{f' on {host}' * bool(host)}, or another rollback,")
-        if (path := folder.journal / "owner.lock").exists():
+                holder = f"a job on {host}" if host else "a job"
+                raise running(f"{holder}, or another rollback,")
+        path = folder.journal / "owner.lock"
+        if path.exists():
             lock = stack.enter_context(open(path, "rb"))
             if not files.lock(lock, shared=True, posix=True):
                 raise running("a rollout role", "end it first")
-        for role in () if homes.is_new_copy(folder) else folder.roles():
+        roles = [] if homes.is_new_copy(folder) else folder.roles()  # else they are the original's
+        for role in roles:
             if role.name == SERVING or not role.alive():
                 continue
             if role.host == socket.gethostname():
@@ -99,7 +102,8 @@ def roll_back(job: Resolved, target: Target) -> None:
     folder, intent = job.run_folder, Intent.of(target)
     VersionStore(folder.weights)  # whatever is damaged must fail before the decision
     with open_journal(folder) as journal:
-        if session := kept_session(job):
+        session = kept_session(job)
+        if session:
             session.discard()
         files.write_atomic(folder.rollback, msgspec.json.encode(intent))
         apply(job, journal, intent)
@@ -109,7 +113,8 @@ def finish_interrupted(folder: RunFolder) -> int | None:
     """Complete a rollback that was decided, and return its step. Raises like `roll_back`, and
     ConfigError."""
     with stopped(folder, to_write=True):
-        if (content := files.read_if_exists(folder.rollback)) is None:
+        content = files.read_if_exists(folder.rollback)
+        if content is None:
             return None
         try:
             intent = msgspec.json.decode(content, type=Intent)

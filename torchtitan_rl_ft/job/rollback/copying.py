@@ -89,7 +89,8 @@ def require_unused(job: Resolved, new: RunFolder) -> None:
     for taken in (run, (run / job.get(homes.CHECKPOINTS)).resolve()):
         if new.path.is_relative_to(taken):
             raise ConfigError(f"--into {new.path}: name a folder outside {taken}")
-    if file := next(filter(Path.is_file, new.path.parents), None):
+    file = next(filter(Path.is_file, new.path.parents), None)
+    if file:
         raise ConfigError(f"--into {new.path}: {file} is not a directory")
     if new.path.exists() and (not new.path.is_dir() or any(new.path.iterdir())):
         raise ConfigError(f"--into {new.path} is in use: name a new or empty folder")
@@ -135,7 +136,8 @@ def copy_into(
                 os.chmod(partial / name, source.stat().st_mode | 0o200)
         if fetch:
             fetch(partial / copy.get(homes.CHECKPOINTS))
-        upgrade(folder := RunFolder(partial))
+        folder = RunFolder(partial)
+        upgrade(folder)
         VersionStore(folder.weights).forget(lambda numbered: True)
         with applying.open_journal(folder) as journal:
             applying.apply(_in(copy, partial), journal, applying.Intent.of(target))

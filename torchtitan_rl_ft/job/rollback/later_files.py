@@ -41,15 +41,18 @@ def step_files(job: Resolved, sealed: int) -> Iterator[StepFile]:
     run = job.run_folder
     for kind, folder, pattern in _numbered(job):
         for path in glob(folder, "*step*"):
-            if found := re.fullmatch(pattern, path.name):
+            found = re.fullmatch(pattern, path.name)
+            if found:
                 yield StepFile(kind, int(found[1]), path)
     for path in glob(run.path, "export*"):
         own = re.fullmatch(r"export(_best)?(_adapter)?(_(series|step)_\d+)?", path.name)
-        if own and isinstance(step := (read_record(path) or {}).get("step"), int):
+        step = _step_of_export(path) if own else None
+        if step is not None:
             yield StepFile(f"{path.name}/", step, path)
     for template in filter(None, map(job.get, DUMP_KEYS)):
         for step in range(1, sealed + 1):
-            if (path := dump_path(template, run.path, step)).exists():
+            path = dump_path(template, run.path, step)
+            if path.exists():
                 yield StepFile("dumps", step, path)
 
 
@@ -57,8 +60,15 @@ def hidden_exports(run: RunFolder) -> Iterator[StepFile]:
     """The exports whose replacement was killed halfway. The next job would restore them."""
     for export in _replaced_exports(run):
         path = hidden_by_a_kill(export)
-        if path and isinstance(step := (read_record(path) or {}).get("step"), int):
+        step = _step_of_export(path) if path else None
+        if path and step is not None:
             yield StepFile(f"{export.name}/", step, path)
+
+
+def _step_of_export(path: Path) -> int | None:
+    """Return the step in an export's record, or None if that is missing or damaged."""
+    step = (read_record(path) or {}).get("step")
+    return step if isinstance(step, int) else None
 
 
 def _replaced_exports(run: RunFolder) -> list[Path]:

@@ -61,7 +61,8 @@ def find_target(job: Resolved, step: int, mirrored: Collection[CheckpointRef] = 
         bases = {base: steps_from(base) for base in [*_checkpoints(job, reach, mirrored), _INITIAL]}
         problems = []
         for base in [base for base, steps in bases.items() if step in steps]:
-            if why := why_not(base, thorough=True):
+            why = why_not(base, thorough=True)
+            if why:
                 problems.append(f"checkpoint {base.path}: {why}")
                 del bases[base]
                 continue
@@ -121,7 +122,8 @@ def _checkpoints(
     run, former = job.run_folder.path, homes.former_homes(job.run_folder)
     found = {folder.ref for folder in finder(run / job.get(homes.CHECKPOINTS))()}.union(more)
     for listed in reach.checkpoints():
-        if (path := run / homes.own_checkpoint(job, former, listed.path)).is_dir():
+        path = run / homes.own_checkpoint(job, former, listed.path)
+        if path.is_dir():
             found.add(CheckpointRef(listed.step, listed.token, str(path)))
     usable = (
         c for c in found if reach.history_id(c.step) == c.token and reach.has_position(c.step)
@@ -133,7 +135,8 @@ def _why_not_loadable(checkpoint: CheckpointRef, thorough: bool = False) -> str 
     if checkpoint == _INITIAL:
         return None
     path = Path(checkpoint.path)
-    if why := flaw(path, checkpoint.step, checkpoint.token):
+    why = flaw(path, checkpoint.step, checkpoint.token)
+    if why:
         return why
     try:
         marker = read_marker(path)

@@ -58,7 +58,8 @@ def upgraded(data: dict[str, Any], path: Path) -> dict[str, Any]:
     job = Resolved.of_stored(values, origins)
     known = stored.keys() | later_keys().keys() | tables.ADDED.keys()
     changes = _never_set(job, known, "")
-    if names_recipe(file := job.sections.job.config_file):  # the next job may use either file
+    file = job.sections.job.config_file
+    if names_recipe(file):  # the next job may use either file
         changes = {key: change for key, change in changes.items() if change[1] == KEPT}
         changes |= _never_set(job, known, str(SHIPPED / os.path.basename(file)))
     changes |= {key: (v, KEPT) for key, v in explicit_keys(job, stored, path.parent).items()}
@@ -93,7 +94,8 @@ def _with_todays_keys(stored: dict[str, Any], origins: dict[str, Origin]) -> Val
         found[_TRANSPORT] = todays_transport(found[_TRANSPORT])
     is_recipe = names_recipe(had["job.config_file"])
     users = {k for k, o in origins.items() if o.is_users and not is_left_unset(o, is_recipe)}
-    if allowed_stall.KEY not in stored and (allowed_s := allowed_stall.allowed_s(had, users)):
+    allowed_s = 0.0 if allowed_stall.KEY in stored else allowed_stall.allowed_s(had, users)
+    if allowed_s:
         found[allowed_stall.KEY], origins[allowed_stall.KEY] = allowed_s, KEPT
     for old, (key, merge) in tables.MERGED.items():
         if old in users and key not in users:
@@ -117,7 +119,8 @@ def _translate_plugins(values: Values, origins: dict[str, Origin]) -> None:
     """The user cannot write the stored name any more, so the run keeps the new one."""
     for path, key, table in marked_values(values, PLUGIN):
         specs = reward_specs(table[key.name])
-        if (new := list(map(translated, specs))) != specs:
+        new = list(map(translated, specs))
+        if new != specs:
             table[key.name] = new[0] if isinstance(table[key.name], str) and not new[1:] else new
             if origins.get(path, DEFAULT).is_users:
                 origins[path] = KEPT
@@ -160,7 +163,7 @@ def _own_registry(module: str, function: str) -> Values:
 def _same(path: str, job: Resolved, new: Resolved) -> bool:
     """Files are found again at each start, because the run may be on another machine by then."""
     old, now = (each.origins[path].lowered_from or each.get(path) for each in (job, new))
-    is_file = {DATA_PATH, NODE_FOLDER, PLUGIN} & {*load_schema().find(path).markers}
+    is_file = {DATA_PATH, NODE_FOLDER, PLUGIN} & set(load_schema().find(path).markers)
     if is_file and isinstance(old, str) and isinstance(now, str):
         return os.path.basename(old) == os.path.basename(now)
     return old == now

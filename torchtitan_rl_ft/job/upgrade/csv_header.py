@@ -21,7 +21,8 @@ def find_header(file: DataFile, head: str, options: ReadOptions) -> Header:
     csv.field_size_limit(max(csv.field_size_limit(), options.max_row_bytes, len(head)))
     lines = head.split("\n", 50)[:50]
     delimiters = "\t,;|" if ".tsv" in file.path.suffixes else ",\t;|"
-    if declared := re.fullmatch(r'"?sep=(.)"?', lines[0]):
+    declared = re.fullmatch(r'"?sep=(.)"?', lines[0])
+    if declared:
         delimiters, lines[0] = declared[1], ""
     candidates = [
         Header(number, number, d, next(csv.reader([line], delimiter=d)))

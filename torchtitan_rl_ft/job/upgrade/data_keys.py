@@ -45,7 +45,8 @@ def _images(cursor: dict[str, Any], stored: Container[str], run: RunFolder) -> s
     from torchtitan_rl_ft.task.data.store import read_store  # slow to import
 
     with contextlib.suppress(FileNotFoundError, PermissionError, ValueError):
-        for path in glob(inputs, "data/*.rows") if (inputs := run.latest_inputs()) else ():
+        inputs = run.latest_inputs()
+        for path in glob(inputs, "data/*.rows") if inputs else ():
             return read_store(path).summary.images.value
     return "all"
 

@@ -10,4 +10,5 @@ from torchtitan_rl_ft.weights.export.writer import run_digest
 
 
 def digest_of_run(record: Mapping[str, Any]) -> str | None:
-    return run_digest(Path(path)) if isinstance(path := record.get("run"), str) else None
+    path = record.get("run")
+    return run_digest(Path(path)) if isinstance(path, str) else None

@@ -52,7 +52,8 @@ class Guesser(LayoutFinder):
             return []
         columns = Columns(self.name, self.sample)
         found = columns.among(ANSWER_COLUMNS, layout.answer, *layout.prompt_columns)
-        if not (others := list(filter(columns.has_values, found))):
+        others = list(filter(columns.has_values, found))
+        if not others:
             return []
         return [
             f"{self.name}: this run takes '{layout.answer}' for the answer, and not "
@@ -79,6 +80,7 @@ class Guesser(LayoutFinder):
 
 def _series_of(column: str) -> str:
     """`view_1` and `view_2` counted as one column, and so did `view_a` and `view_b`."""
-    if lettered := LETTERED.fullmatch(column):
+    lettered = LETTERED.fullmatch(column)
+    if lettered:
         return f"{fold(lettered[1])}_"
     return fold(column).rstrip("s0123456789")

@@ -45,7 +45,8 @@ def _folder_in_events(folder: RunFolder) -> Path | None:
             mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as log,
         ):
             end = log.rfind(b"/logs/rollout/attempt_")
-            if end < 0 or (start := log.rfind(b'"log":"', 0, end)) < 0:
+            start = log.rfind(b'"log":"', 0, end) if end >= 0 else -1
+            if start < 0:
                 return None
             event = json.loads(log[log.rfind(b"\n", 0, start) + 1 : log.find(b"\n", start)])
         return Path(event["data"]["log"]).parents[2]

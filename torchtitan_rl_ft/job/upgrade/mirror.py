@@ -68,7 +68,8 @@ def experiment_of(job: Resolved, sources: Sources) -> Experiment:
         if all(own for own, *_ in code):  # another check reports a missing file
             if not any(spec.is_object or spec.key in sources.settings for spec in specs):
                 recipe.code[path] = _hash(repr(code))
-            if rest := sources.digest_of_rest(specs):
+            rest = sources.digest_of_rest(specs)
+            if rest:
                 recipe.imported[path] = rest[:8]
     return recipe.as_experiment()
 

@@ -18,7 +18,8 @@ def plugin_history(job: Resolved) -> None:
     """Up to 0.5.0, it listed the functions that had worked once, and kept no counts. Without
     those, the journal's batches count as scored."""
     path = job.run_folder.plugin_history
-    if isinstance((stored := read_object(path)).get("proven"), list):
+    stored = read_object(path)
+    if isinstance(stored.get("proven"), list):
         kept = {key: stored[key] for key in stored.keys() & {"fingerprint"}}
         files.write_atomic(path, json.dumps(kept).encode())
 
@@ -28,7 +29,8 @@ def trainer_memory(job: Resolved) -> None:
     folder = job.run_folder.path / memory_changes.FOLDER
     by_conditions: dict[str, dict[Path, dict[str, Any]]] = defaultdict(dict)
     for path in glob(folder, "[!.]*.*.*.json"):
-        if (record := read_object(path)).keys() == {"micro_batch_tokens", "full_checkpointing"}:
+        record = read_object(path)
+        if record.keys() == {"micro_batch_tokens", "full_checkpointing"}:
             by_conditions[path.name.split(".")[-2]][path] = record
     for conditions, records in by_conditions.items():
         newer = glob(folder, f"trainers/[!.]*.{conditions}.json")

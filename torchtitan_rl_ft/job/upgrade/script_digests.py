@@ -44,7 +44,8 @@ def aliases(inputs: Path | None) -> dict[str, str]:
 
 def _scripts(inputs: Path) -> list[ast.Module]:
     """The script as the run has it, and as it is now. Both are empty if one is unknown."""
-    if path := os.getenv(CALLER_ENV):
+    path = os.getenv(CALLER_ENV)
+    if path:
         for text in _stored_texts(inputs, path):
             with contextlib.suppress(SyntaxError, ValueError):
                 return [ast.parse(text), ast.parse(Path(path).read_bytes())]
@@ -53,7 +54,8 @@ def _scripts(inputs: Path) -> list[ast.Module]:
 
 def _stored_texts(inputs: Path, path: str) -> Iterator[bytes | str]:
     """A job kept the files near its modules, and each pickle has its sources for tracebacks."""
-    if (copy := copy_of(path, inputs)).is_file():
+    copy = copy_of(path, inputs)
+    if copy.is_file():
         yield copy.read_bytes()
     for file in glob(inputs / objects.FOLDER, "*.pickle"):
         sources = {}
@@ -83,7 +85,7 @@ def _definition(script: ast.Module, name: str) -> list[str]:
 def _locals(node: ast.AST) -> set[str]:
     if not isinstance(node, _Named | ast.Lambda):
         return set()
-    inner = [*ast.walk(node)]
+    inner = list(ast.walk(node))
     stored = {n.id for n in inner if isinstance(n, ast.Name) and isinstance(n.ctx, ast.Store)}
     return stored | {each.arg for each in inner if isinstance(each, ast.arg)}
 

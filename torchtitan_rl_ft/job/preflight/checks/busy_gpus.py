@@ -45,7 +45,8 @@ def findings(start: Start) -> Iterator[Finding]:
         while any(each.refuses for each in found) and time.monotonic() < end_s:
             time.sleep(POLL_S)
             found = list(_on_host(start))
-        if refusals := [each.text for each in found if each.refuses]:
+        refusals = [each.text for each in found if each.refuses]
+        if refusals:
             raise gpus.GpusBusy("; ".join(refusals))
     yield from found
 
@@ -61,7 +62,9 @@ def _on_host(start: Start) -> Iterator[Finding]:
         needed, role = _largest_need(start, start.job, use)
         if not role or (needed <= use.free_bytes and not _is_busy(use)):
             continue
-        text = _describe(use) + f", and {role} needs about {gib(needed)} of it" * bool(needed)
+        text = _describe(use)
+        if needed:
+            text += f", and {role} needs about {gib(needed)} of it"
         text += ": end those processes, or choose other GPUs with CUDA_VISIBLE_DEVICES"
         hopeless = CERTAIN_SHARE * _largest_need(start, smallest, use)[0] > use.free_bytes
         refused = hopeless and gpus.is_identified(use.gpu)

@@ -31,13 +31,19 @@ def sharding(start: Start) -> Iterator[Finding]:
         shared = split == Sharding.of(rollout.engine_args)
         path = SHARED if shared else f"rollout.groups[{i}].engine_args"
         origin = job.origins[path.partition("[")[0]]
-        if conflict := split.conflict():
+        conflict = split.conflict()
+        if conflict:
             yield refusal(f"{path}: {conflict} ({origin})")
-        elif not (on_gpus and (model := _model(start, group))):
             continue
-        elif problem := split.unsupported(model):
+        model = _model(start, group) if on_gpus else None
+        if not model:
+            continue
+        problem = split.unsupported(model)
+        if problem:
             yield refusal(f"{path} does not suit the model: {problem} ({origin})")
-        elif problem := split.problem(model):
+            continue
+        problem = split.problem(model)
+        if problem:
             sizes = ", ".join(map(str, tensor_parallel_sizes(model, arguments)))
             remedy = f"use one of {sizes}" if sizes else "change the other parallel sizes too"
             yield refusal(

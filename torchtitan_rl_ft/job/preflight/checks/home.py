@@ -15,15 +15,20 @@ from torchtitan_rl_ft.job.preflight.start import Start
 
 def findings(start: Start) -> Iterator[Finding]:
     """A cache that is read-only may hold all that the job needs, so it is only a warning."""
-    if not _is_writable(state := home.state_home()):
+    state = home.state_home()
+    if not _is_writable(state):
         variable = "XDG_STATE_HOME" if os.environ.get("XDG_STATE_HOME") else "HOME"
         yield refusal(
             f"{state} cannot be written, so the job cannot keep its session and secret: set "
             f"{variable} to a writable folder"
         )
     # Most compilers of kernels write below HOME, whatever XDG_CACHE_HOME says.
-    folders = {n: v for n in ("HOME", "XDG_CACHE_HOME", "HF_HOME") if (v := os.environ.get(n))}
-    if stuck := [f"{n}={v}" for n, v in folders.items() if not _is_writable(Path(v))]:
+    stuck = []
+    for name in ("HOME", "XDG_CACHE_HOME", "HF_HOME"):
+        folder = os.environ.get(name)
+        if folder and not _is_writable(Path(folder)):
+            stuck.append(f"{name}={folder}")
+    if stuck:
         yield warning(
             f"nothing can be downloaded or compiled into {', '.join(stuck)}: name a writable "
             "folder, unless this one holds all that the job needs"

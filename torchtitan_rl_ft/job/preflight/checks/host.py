@@ -84,7 +84,8 @@ def cuda(start: Start) -> Iterator[Finding]:
     if start.plan.on_cluster or not sections.job.use_gpus:
         return
     if not visible_gpus():
-        if sign := host_check.missing_gpus():
+        sign = host_check.missing_gpus()
+        if sign:
             yield warning(f"no GPU is visible, because {sign}")
         return
     found = host_check.gpu_findings(sections)
@@ -100,7 +101,8 @@ def transport(start: Start) -> Iterator[Finding]:
         parameters = start.size.published
         small = small_memory_warning(job, parameters)
     start.job, start.transport = job_transport.decide(job, Session(job), parameters)
-    if text := small or start.transport.warning:
+    text = small or start.transport.warning
+    if text:
         yield warning(text)
 
 
@@ -125,9 +127,12 @@ def serving(start: Start) -> Iterator[Finding]:
     for group in engine_groups(sections.rollout):
         if is_hub_name(group.model):
             frozen_preview(start.job.run_folder, group)
-        elif group.model and (problem := check_model_folder(Path(group.model))):
-            yield refusal(f"group {group.name}: {problem}")
-    if not start.plan.on_cluster and (problem := interpreter_problem(sections.rollout, os.environ)):
+        elif group.model:
+            problem = check_model_folder(Path(group.model))
+            if problem:
+                yield refusal(f"group {group.name}: {problem}")
+    problem = None if start.plan.on_cluster else interpreter_problem(sections.rollout, os.environ)
+    if problem:
         yield refusal(problem)
 
 
@@ -152,7 +157,8 @@ def sandbox(start: Start) -> Iterator[Finding]:
         return
     if is_needed:
         call_timeout_s(start.job)
-    if problem := sandbox_problem(limits_of(sections.rl)):
+    problem = sandbox_problem(limits_of(sections.rl))
+    if problem:
         yield Finding("", REFUSAL if is_needed else WARNING, problem)
     elif is_doctor and sections.rl.code_sandbox:
         yield fact("the reward code can run programs in its sandbox")

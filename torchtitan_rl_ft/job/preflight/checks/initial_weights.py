@@ -23,13 +23,17 @@ def exists(start: Start) -> Iterator[Finding]:
     if start.downloads or not start.plan.trains or start.role not in (None, "trainer"):
         return
     saved = holds_run(job) and has_checkpoint(job)
-    if holds_run(job) and (recorded := InitialCheckpoint.of_run(job)):
+    recorded = InitialCheckpoint.of_run(job) if holds_run(job) else None
+    if recorded:
         is_reference = rl.kl_coef and not rl.kl_reference
         if (is_reference or not saved) and not recorded.is_in_place():
-            other = ". It is the KL reference, unless rl.kl_reference names another" * saved
-            yield refusal(recorded.lost() + other)
-    elif not saved and (named := InitialCheckpoint.named_by(job)) and (why := _problem(named)):
-        yield refusal(f"{job.where(KEY)}: {why}")
+            other = ". It is the KL reference, unless rl.kl_reference names another"
+            yield refusal(recorded.lost() + (other if saved else ""))
+    elif not saved:
+        named = InitialCheckpoint.named_by(job)
+        why = _problem(named) if named else ""
+        if why:
+            yield refusal(f"{job.where(KEY)}: {why}")
 
 
 def fits(start: Start) -> Iterator[Finding]:
@@ -56,7 +60,8 @@ def fits(start: Start) -> Iterator[Finding]:
 def _problem(named: InitialCheckpoint) -> str:
     path = Path(named.path)
     is_distributed, is_hf = os.path.isfile(path / INDEX), any(path.glob("*.safetensors"))
-    if is_hf if named.in_hf else is_distributed:
+    has_named_format = is_hf if named.in_hf else is_distributed
+    if has_named_format:
         ours = (c for c in finder(path.parent)() if c.name == path.name and c.token)
         why = next((flaw(path, c.step, c.ref.token) for c in ours), None)
         return f"the checkpoint is damaged ({why}). {_choices(path)}" if why else ""
@@ -75,6 +80,6 @@ def _choices(path: Path) -> str:
         found = sorted(finder(folder)(), key=lambda c: c.step) if os.access(folder, os.R_OK) else []
         names = [c.name for c in found if not flaw(Path(c.path), c.step, c.ref.token)]
         if names:
-            more = f"{len(names) - LISTED} earlier ones, " * (len(names) > LISTED)
+            more = f"{len(names) - LISTED} earlier ones, " if len(names) > LISTED else ""
             return f"Name one of the checkpoints in {folder}: {more}{', '.join(names[-LISTED:])}"
     return f"{near} holds no complete checkpoint; name a folder like RUN/checkpoint/step-N-ID"

@@ -26,7 +26,8 @@ def urls(start: Start) -> None:
 def script_objects(start: Start) -> Iterator[Finding]:
     """Without its script, a run is refused."""
     run = start.job.run_folder
-    if start.is_real and (problem := script_mark.problem(run, user_code.specs(start.job))):
+    problem = script_mark.problem(run, user_code.specs(start.job)) if start.is_real else None
+    if problem:
         yield refusal(problem)
         return
     for path, key, table in marked_values(start.job.values, PLUGIN):

@@ -68,7 +68,8 @@ def engine_python(start: Start) -> Iterator[Finding]:
         return
     where = start.job.where("rollout.engine_python")
     found = _ask_interpreter(program) or {}
-    if text := versions.engine_warning(found.get("sglang"), found.get("torch")):
+    text = versions.engine_warning(found.get("sglang"), found.get("torch"))
+    if text:
         yield warning(f"{text}: {where}")
     elif start.command is Command.DOCTOR and "sglang" in found:
         yield fact(f"sglang {found['sglang']}: {where}")
@@ -110,7 +111,8 @@ def external_engines(start: Start) -> Iterator[Finding]:
     with ThreadPoolExecutor(SERVER_THREADS) as threads:
         answers = list(threads.map(_ask_server, urls))
     for url, info in zip(urls, answers, strict=True):
-        if info and (problem := unfit_settings(info, start.job.sections.rollout)):
+        problem = unfit_settings(info, start.job.sections.rollout) if info else None
+        if problem:
             yield refusal(f"{url} (rollout.external_urls) {problem}")
             continue
         texts = server_warnings(url, info) if info is not None else []

@@ -19,17 +19,20 @@ from torchtitan_rl_ft.supervisor import ray_job
 
 def mirror(start: Start) -> Iterator[Finding]:
     job, run = start.job, start.job.run_folder
-    if not (url := mirror_of(job)):
+    url = mirror_of(job)
+    if not url:
         return
     if start.role:
         yield warning(f"{KEY} has no effect with --role: the supervisor uploads and downloads")
         return
-    for own in () if scheme_of(url) else (run.path, ray_job.working_directory(job)):
+    own_folders = () if scheme_of(url) else (run.path, ray_job.working_directory(job))
+    for own in own_folders:
         if own and Path(url).is_relative_to(own):
             yield refusal(f"{job.where(KEY)} would be lost with {own}: name a folder outside it")
             return
     try:
-        found = Manifests(store := Store(url))
+        store = Store(url)
+        found = Manifests(store)
     except MirrorError as e:
         if StoredRun(run.journal).was_used():
             yield warning(f"{e}. The job continues from its folder, and keeps trying to upload")

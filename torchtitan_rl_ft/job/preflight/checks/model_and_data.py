@@ -48,7 +48,8 @@ def build(start: Start) -> Iterator[Finding]:
     yield fact(f"model {name}: {size}")
     if size.tower:
         use = "engines only, because the data has no images"
-        if tokens := image_tokens(start.job, size):
+        tokens = image_tokens(start.job, size)
+        if tokens:
             use = f"engines and each trainer rank, for images of up to {tokens:,} tokens"
         elif size.image_bytes is None:
             use = f"engines; set {PIXELS} to plan for images in data that cannot be read here"

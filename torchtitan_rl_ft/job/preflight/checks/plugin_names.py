@@ -46,7 +46,8 @@ def findings(start: Start) -> Iterator[Finding]:
         unknown = elsewhere or any(map(_EDITS_SEARCH.search, files.values()))
         for spec in (s for s in specs if s.is_file or not (s.is_object or unknown)):
             with contextlib.suppress(OSError, SyntaxError, ValueError, RecursionError):
-                if (problem := _problem(spec, search)) and _problem(spec, later):
+                problem = _problem(spec, search)
+                if problem and _problem(spec, later):
                     yield refusal(f"{key} = '{spec.location}:{spec.name}': {problem}")
 
 

@@ -28,7 +28,8 @@ from torchtitan_rl_ft.supervisor import ray_job
 def writable(start: Start) -> Iterator[Finding]:
     job = start.job
     ray_job.working_directory(job)
-    if problem := run_folder_problem(job):
+    problem = run_folder_problem(job)
+    if problem:
         yield refusal(problem)
     else:
         yield from map(warning, setup.check_mount(job))
@@ -37,7 +38,8 @@ def writable(start: Start) -> Iterator[Finding]:
 def checkpoints(start: Start) -> Iterator[Finding]:
     job = start.job
     saves = job.get("checkpoint.enable") and not job.get("checkpoint.load_only")
-    if saves and (why := obstacle(job.run_folder.path / job.get("checkpoint.folder"))):
+    why = obstacle(job.run_folder.path / job.get("checkpoint.folder")) if saves else None
+    if why:
         yield refusal(f"no checkpoint can be saved: {why}: change {job.where('checkpoint.folder')}")
 
 
@@ -62,7 +64,8 @@ def resume(start: Start) -> Iterator[Finding]:
         return
     if start.is_real:
         with _naming_mirror(job):
-            (found := resuming.Resume(job, start.code)).check()
+            found = resuming.Resume(job, start.code)
+            found.check()
             _rescore(job, found)
         return
     if job.get(TRANSPORT) == "auto":  # the run has stored what that became, which is no change
@@ -81,7 +84,8 @@ def resume(start: Start) -> Iterator[Finding]:
             found.check(source, data="never" if start.quick else "always")
         if not start.quick:
             with _naming_mirror(job):
-                if not _rescore(job, found) and (step := found.step_to_compare()):
+                step = 0 if _rescore(job, found) else found.step_to_compare()
+                if step:
                     from torchtitan_rl_ft.job.rescoring import predict_resume  # slow to import
 
                     yield from warnings_of(partial(predict_resume, job, step))
@@ -92,7 +96,8 @@ def resume(start: Start) -> Iterator[Finding]:
 
 def _rescore(job: Resolved, found: resuming.Resume) -> bool:
     """Check the scores of a complete run, and return whether it is one."""
-    if step := found.step_to_rescore():
+    step = found.step_to_rescore()
+    if step:
         from torchtitan_rl_ft.job.rescoring import check_scores  # slow to import
 
         check_scores(job, step)
@@ -105,7 +110,8 @@ def _naming_mirror(job: Resolved) -> Generator[None]:
     try:
         yield
     except ConfigError as e:
-        if is_transient(e) or not (url := mirror_of(job)):
+        url = None if is_transient(e) else mirror_of(job)
+        if not url:
             raise
         more = f"another run also needs another checkpoint.mirror than {url}"
         raise ConfigError([*e.problems, more]) from e

@@ -28,9 +28,13 @@ leaves out most of its time."""
 def findings(start: Start) -> Iterator[Finding]:
     """The rates are assumed, so nothing is refused, and each message states them."""
     job, model, plan = start.job, start.size, start.placed()
-    if model is None or (time := save_time(job, plan, model)) is None:
+    if model is None:
         return
-    if interval := save_interval(job, plan, model):
+    time = save_time(job, plan, model)
+    if time is None:
+        return
+    interval = save_interval(job, plan, model)
+    if interval:
         yield from map(warning, _beyond_interval(job, time, *interval))
     if mirror_of(job) and job.is_set(LIMIT) and time.last_upload_s > job.get(LIMIT):
         nbytes = time.checkpoint_bytes + time.export_bytes
@@ -60,11 +64,13 @@ def _beyond_interval(job: Resolved, time: SaveTime, interval_s: float, key: str)
 
 def _after_signal(job: Resolved, time: SaveTime, *, tell: bool) -> Iterator[Finding]:
     needs = f"after SIGTERM, writing a checkpoint of {amount(time.checkpoint_bytes)} takes "
-    needs, needed_s = needs + _writing(time), time.write_s
+    needs += _writing(time)
+    needed_s = time.write_s
     if mirror_of(job):
         needs += f", and uploading it {_uploading(time.upload_s)}"
         needed_s += time.upload_s
-    if (notice_s := job.get(NOTICE)) is None:
+    notice_s = job.get(NOTICE)
+    if notice_s is None:
         if tell and needed_s > SHORT_S:
             yield fact(f"{needs}; set {NOTICE} to compare that with your scheduler's notice")
     elif needed_s > notice_s:
@@ -78,7 +84,7 @@ def _after_signal(job: Resolved, time: SaveTime, *, tell: bool) -> Iterator[Find
 
 
 def _writing(time: SaveTime) -> str:
-    nodes = f" from each of {time.nodes} nodes" * (time.nodes > 1)
+    nodes = f" from each of {time.nodes} nodes" if time.nodes > 1 else ""
     return f"roughly {_duration(time.write_s)} at {WRITE_BYTES_PER_S / 1e9:g} GB/s{nodes}"
 
 

@@ -70,7 +70,8 @@ def layout(start: Start) -> Iterator[Finding]:
 
 
 def _default_layout(start: Start, where: str) -> Finding:
-    if start.this_host and not start.session_lost and (session := kept_keys(start.job)):
+    session = kept_keys(start.job) if start.this_host and not start.session_lost else None
+    if session:
         start.job = on_kept_engines(start.job, session)
     return fact(summary(start.job, where))
 

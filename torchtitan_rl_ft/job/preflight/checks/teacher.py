@@ -87,7 +87,8 @@ def _other_tokens(start: Start, folder: Path) -> Iterator[Finding]:
     if not (folder / "tokenizer.json").is_file():
         raise ModelConfigError(f"{folder} has no tokenizer.json: save its tokenizer there")
     teacher = load_tokenizer(folder)
-    if difference := _tokenizer_difference(policy, teacher):
+    difference = _tokenizer_difference(policy, teacher)
+    if difference:
         yield refusal(
             f"{folder} has another tokenizer than the policy: {difference}. Choose a teacher "
             "from the policy's model family"
@@ -108,7 +109,8 @@ def _tokens(tokenizer: Tokenizer, ids: set[int]) -> str:
 
 
 def _tokenizer_difference(policy: Tokenizer, teacher: Tokenizer) -> str | None:
-    if wrong := policy.get_vocab().items() - teacher.get_vocab().items():
+    wrong = policy.get_vocab().items() - teacher.get_vocab().items()
+    if wrong:
         index, token = min((index, token) for token, index in wrong)
         other = teacher.id_to_token(index)
         return (

@@ -63,7 +63,9 @@ def _unsupported(job: Resolved) -> Iterator[tuple[str, str]]:
             if group != teacher_group(config):
                 what = "a judge" if group.role == "frozen" else "prefill and decode engines"
                 yield what, f"the group {group.name!r} from rollout.groups"
-        elif given := SGLangArguments.if_readable([*rollout.engine_args, *group.engine_args]):
+            continue
+        given = SGLangArguments.if_readable([*rollout.engine_args, *group.engine_args])
+        if given:
             names = [name for name in _ENGINE_OPTIONS if given.value(name) is not None]
             names += [n for n, good in _ONLY_VALUES.items() if given.value(n) not in (None, *good)]
             yield from ((f"SGLang's {name}", "it from engine_args") for name in names)
@@ -93,13 +95,16 @@ def unused_pixel_limit(inputs: Inputs) -> Iterator[Finding]:
     unused = f"{inputs.resolved.where(PIXELS)} has no effect"
     if not inputs.has_images:
         yield warning(f"{unused}: the data has no images")
-    elif (vision := inputs.codec.vision) and vision.max_pixels < inputs.resolved.get(PIXELS):
+        return
+    vision = inputs.codec.vision
+    if vision and vision.max_pixels < inputs.resolved.get(PIXELS):
         yield warning(f"{unused}: the model takes at most {vision.max_pixels} pixels of an image")
 
 
 def shrunk_images(inputs: Inputs) -> Iterator[Finding]:
     """Only where the model's own processor would show it more."""
-    if not (inputs.has_images and inputs.dataset and (vision := inputs.codec.vision)):
+    vision = inputs.codec.vision if inputs.has_images else None
+    if not (vision and inputs.dataset):
         return
     limit = inputs.codec.max_image_pixels
     width, height = max(inputs.dataset.image_sizes(), key=math.prod)

@@ -106,7 +106,8 @@ class Inputs:
         return self.dataset is not None and self.dataset.image_count > 0
 
     def prompts(self, most: int) -> Sequence[Prompt]:
-        if (data := self.dataset) is None:
+        data = self.dataset
+        if data is None:
             return self.drawn[:most]
         rows = data.sets[self.data_set].indices if self.data_set else range(data.rows)
         spread = list(data.rendered(rows[:: math.ceil(len(rows) / most)]))
@@ -185,9 +186,8 @@ class Inputs:
         def fitting(prompts: Sequence[Prompt]) -> list[Prompt]:
             return [p for p, n in zip(prompts, self._lengths(prompts), strict=True) if n <= limit]
 
-        return {
-            name: found for name in sorted(sets) if (found := with_reference(fitting(sets[name])))
-        }
+        found = {name: with_reference(fitting(sets[name])) for name in sorted(sets)}
+        return {name: prompts for name, prompts in found.items() if prompts}
 
     @functools.cached_property
     def with_open_tag(self) -> Prompt | None:
@@ -218,9 +218,9 @@ class Inputs:
 
     def length_remedy(self) -> str:
         where = self.resolved.where
-        lower = f", or lower {where(PIXELS)}" * self.has_images
+        lower = f", or lower {where(PIXELS)}" if self.has_images else ""
         has_own = any(table.max_prompt_tokens for table in self.resolved.sections.data.sets)
-        own = "the max_prompt_tokens of its set, or else " * has_own
+        own = "the max_prompt_tokens of its set, or else " if has_own else ""
         return (
             f"raise {own}{where(LIMIT)}, which with {where('rollout.max_response_tokens')} "
             f"must fit training.seq_len and the model's context{lower}"

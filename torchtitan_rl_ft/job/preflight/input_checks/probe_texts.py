@@ -64,7 +64,8 @@ def pairs(codec: Codec, prompt: Prompt) -> Iterator[tuple[str, str]]:
     tags = _tags(prompt)
     formats = [*_FORMATS, "\n".join(f"<{tag}>\n%s\n</{tag}>" for tag in tags) or "%s"]
     formats += [f"<{tag}>%s</{tag}>" for tag in tags]
-    if opened := _open_thought(codec, prompt.text):
+    opened = _open_thought(codec, prompt.text)
+    if opened:
         formats = [f if THINK in f else f"So.{END_TAGS[THINK]} {f}" for f in formats]
         formats = [
             f.removeprefix(THINK).replace(END_TAGS[THINK], END_TAGS[opened]) for f in formats

@@ -75,7 +75,8 @@ def survey(
 def typical(prompts: Sequence[Prompt]) -> Sequence[Prompt]:
     """All `prompts`, or if they have much text, some at evenly spaced ranks of size. These include
     the shortest, the median and the longest."""
-    if (size := sum(len(prompt.text) for prompt in prompts)) <= TYPICAL_CHARS:
+    size = sum(len(prompt.text) for prompt in prompts)
+    if size <= TYPICAL_CHARS:
         return prompts
     ranked = sorted(prompts, key=lambda prompt: len(prompt.text))
     gaps = 2 * math.ceil(len(ranked) * TYPICAL_CHARS / size / 2)
@@ -87,7 +88,8 @@ def fitting_prompts(data: DatasetSource, counts: TokenCounts, limits: dict[str, 
     the number is cached. Raises ConfigError like `survey`."""
     vision = data.image_count and (counts.codec.vision, counts.codec.max_image_pixels)
     request = _program_key(), data.training_key, counts.tokenizer_key, vision, limits
-    if known := cache.recall(request, tuple[int, dict[str, str]]):
+    known = cache.recall(request, tuple[int, dict[str, str]])
+    if known:
         found, dates = known
         if all(run_date.strftime(format) == text for format, text in dates.items()):
             return found

@@ -140,7 +140,8 @@ def _ignored_in_rows(inputs: Inputs) -> Iterator[str]:
     def is_new(name: str) -> bool:
         in_sets = any(getattr(table, name, None) for table in job.sections.data.sets)
         is_own = in_sets or job.is_own(f"data.{name}")
-        return is_own and not inputs.run_has(f"data.{name}", *["data.sets"] * in_sets)
+        keys = [f"data.{name}", "data.sets"] if in_sets else [f"data.{name}"]
+        return is_own and not inputs.run_has(*keys)
 
     if is_new("system_prompt"):
         yield from data.unused_system_prompts(every_row=True)
@@ -182,7 +183,8 @@ def _tokens_without_embeddings(inputs: Inputs) -> Iterator[str]:
     prompts = *inputs.prompts(MEASURED_ROWS), *held_out
     of_reset = max(inputs.start.prompt_ids if inputs.start else (), default=0)
     for prompt, count in zip(prompts, inputs.counts.of(p.text for p in prompts), strict=True):
-        if (last := max(of_reset, count.highest_id)) >= embeddings:
+        last = max(of_reset, count.highest_id)
+        if last >= embeddings:
             yield (
                 f"{prompt.origin or describe_prompt(prompt)}: the model cannot read "
                 f"{inputs.codec.tokenizer.id_to_token(last)!r}, as its tokenizer has "

@@ -90,10 +90,12 @@ class RewardProbe:
 
     async def _check_rows(self, rows: Sequence[Prompt], training: Sequence[Prompt]) -> str | None:
         with contextlib.suppress(_NoScore):
-            if terms := await self._needing_strings(rows[0]):
+            terms = await self._needing_strings(rows[0])
+            if terms:
                 return _ask_for_strings(terms, self._key)
         with contextlib.suppress(_NoScore):
-            if not await self._win(rows) and (cause := await self._cause(rows, training)):
+            cause = None if await self._win(rows) else await self._cause(rows, training)
+            if cause:
                 # The first row alone may be at fault.
                 if self._deadline.expired() and await self._win(rows[1:], every_row=True):
                     return None
@@ -166,7 +168,8 @@ class RewardProbe:
         usual: list[_Call] = []
         other = altered(tag)  # Another tag in front rules out a reward for length.
         for text in (start + rest for start in ("", other) for rest in rests):
-            usual.append(call := await self._call(row, text))
+            call = await self._call(row, text)
+            usual.append(call)
             best = {term: top for term, top in best.items() if top.score(term) > call.score(term)}
             if not best:
                 return

@@ -44,7 +44,8 @@ class WrongReward(ConfigError):
 
 
 def check_advantages(inputs: Inputs, warn: Warn) -> None:
-    if (own := own_advantages(inputs.resolved.sections)) and own.warning:
+    own = own_advantages(inputs.resolved.sections)
+    if own and own.warning:
         warn(own.warning)
 
 
@@ -85,7 +86,9 @@ async def check_reward_in_worker(inputs: Inputs, warn: Warn, *, waits: bool = Fa
 
             rewards = await (load_patiently(load, inputs.resolved, warn) if waits else load())
             await check_reward(inputs, rewards, warn)
-    elif problems := await asyncio.to_thread(_check_code_rows, inputs, warn):
+        return
+    problems = await asyncio.to_thread(_check_code_rows, inputs, warn)
+    if problems:
         raise WrongReward(problems)
 
 
@@ -111,7 +114,9 @@ def _check_code_rows(inputs: Inputs, warn: Warn) -> list[str]:
     from torchtitan_rl_ft.task.data.opening import of_set  # slow to import
 
     config, problems = inputs.resolved.sections, []
-    for name, view in inputs.by_set.items() if config.rl.check_reward else ():
+    if not config.rl.check_reward:
+        return []
+    for name, view in inputs.by_set.items():
         if CODE in set_rewards(config)[name].specs:
             sample = try_sample(view.prompts(CANDIDATE_ROWS), limits_of(config.rl), LIMIT_S)
             if sample.is_hopeless and not inputs.run_has():

@@ -48,12 +48,14 @@ def on_ray(job: CheckedJob) -> Iterator[Finding]:
         if not re.fullmatch(r"[\w.:-]+", name.strip()):
             rule = f"{name!r} is not a host name or an address; list each node, without patterns"
             yield job.broken(rule, "cluster.exclude_nodes")
-    if problem := address_problem(cluster.address):
+    problem = address_problem(cluster.address)
+    if problem:
         yield job.broken(problem, "cluster.address")
     if sections.fault_tolerance.ranks_per_group % max(1, cluster.nodes_per_group):
         rule = "ranks_per_group must be a multiple of nodes_per_group"
         yield job.broken(rule, "fault_tolerance.ranks_per_group", "cluster.nodes_per_group")
-    if problem := spanning_problem(job.resolved, cluster.nodes_per_group):
+    problem = spanning_problem(job.resolved, cluster.nodes_per_group)
+    if problem:
         yield refusal(problem)
     if sections.fault_tolerance.heal_address:
         rule = "on Ray each replica group uses the address of its node; remove heal_address"
@@ -75,7 +77,8 @@ def spanning_problem(resolved: Resolved, nodes_per_group: int) -> str | None:
 def _engine_arguments(rollout: RolloutSection) -> Iterator[str]:
     """These messages do not repeat the arguments, which may hold a secret."""
     for group in engine_groups(rollout):
-        if (arguments := SGLangArguments.if_readable(engine_arguments(rollout, group))) is None:
+        arguments = SGLangArguments.if_readable(engine_arguments(rollout, group))
+        if arguments is None:
             continue
         for name in _CHOSEN_PER_NODE:
             if arguments.value(name) is not None:

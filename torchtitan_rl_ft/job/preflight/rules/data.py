@@ -31,7 +31,7 @@ _CHAT_KEYS = ("system_prompt", "chat_template", "chat_template_kwargs", "apply_c
 
 def data_section(job: CheckedJob) -> Iterator[Finding]:
     data = job.resolved.sections.data
-    if {*columns_of(data.prompt_key)} & {*columns_of(data.answer_key)} - {"none"}:
+    if set(columns_of(data.prompt_key)) & set(columns_of(data.answer_key)) - {"none"}:
         yield job.broken(
             "the prompt and the answer need different columns", "data.prompt_key", "data.answer_key"
         )
@@ -129,7 +129,7 @@ def _set_problems(table: TrainSet, data: DataSection) -> Iterator[str]:
     if table.weight is not None and table.weight < 0:
         yield f"has weight = {table.weight:g}, which must not be negative"
     own = data.of_set(table)
-    is_same = {*columns_of(own.prompt_key)} & {*columns_of(own.answer_key)} - {"none"}
+    is_same = set(columns_of(own.prompt_key)) & set(columns_of(own.answer_key)) - {"none"}
     if is_same and (table.prompt_key or table.answer_key):
         yield "needs different columns for the prompt and the answer"
     is_named = any(each.data_set == table.name for each in data.eval_sets)

@@ -51,12 +51,16 @@ def _problems(words: Sequence[str], takes_versions: bool) -> Iterator[str]:
     for name in (*DEVICE_OPTIONS, "--dtype"):  # other processes read these, without the file
         if arguments.value(name) is not None and option(words, (name,)) is None:
             yield f"has {name} in its --config file: move it into the list itself"
-    if takes_versions and (found := arguments.quantization()):
+    if not takes_versions:
+        return
+    found = arguments.quantization()
+    if found:
         yield (
             f"contains {found}: FP8 and other quantized engines cannot load new policy versions; "
             "remove it, or give it only to a frozen group"
         )
-    if takes_versions and (found := arguments.draft_model()):
+    found = arguments.draft_model()
+    if found:
         yield (
             f"contains {found}: engines with a draft model cannot load new policy versions; "
             "remove it, or give it only to a frozen group"

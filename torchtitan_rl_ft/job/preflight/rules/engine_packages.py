@@ -38,7 +38,8 @@ def memory_saver(job: CheckedJob) -> Iterator[Finding]:
 
 def transfer_backend(job: CheckedJob) -> Iterator[Finding]:
     rollout = job.resolved.sections.rollout
-    backends = {b for group in engine_groups(rollout) if (b := transfer_backend_of(rollout, group))}
+    of_groups = (transfer_backend_of(rollout, group) for group in engine_groups(rollout))
+    backends = {backend for backend in of_groups if backend}
     if len(backends) > 1:
         yield job.broken(
             f"prefill and decode groups need the same {BACKEND_OPTION}, not "

@@ -78,7 +78,9 @@ def _own_keys(job: CheckedJob) -> Iterator[Finding]:
 def _unused_by_sets(job: CheckedJob) -> Iterator[Finding]:
     config, origin = job.resolved.sections, job.resolved.origins["data.sets"]
     for i, table in enumerate(config.data.sets):
-        for key in () if table.name in config.environments else table.own(ENVIRONMENT_KEYS):
+        if table.name in config.environments:
+            continue
+        for key in table.own(ENVIRONMENT_KEYS):
             remedy = "give the set tools, a factory or an agent, or remove it"
             yield mistake(
                 f"data.sets[{i}].{key} ({origin}) has no effect: {remedy}", ("data.sets",)
@@ -144,7 +146,8 @@ def _request_keys(job: CheckedJob) -> Iterator[Finding]:
     resolved = job.resolved
     if not any(each.has_endpoint for each in resolved.sections.environments.values()):
         for key in ("keep_thinking", "ignore_parameters"):
-            if resolved.get(path := f"environment.{key}") and resolved.given(path):
+            path = f"environment.{key}"
+            if resolved.get(path) and resolved.given(path):
                 yield job.broken("this applies only to the requests of an agent; remove it", path)
 
 
@@ -181,7 +184,8 @@ def _patterns(job: CheckedJob) -> Iterator[Finding]:
 
 def _interpreter(job: CheckedJob) -> Iterator[Finding]:
     path = "environment.python"
-    if (python := job.resolved.get(path)) and not job.machine.find_program(python):
+    python = job.resolved.get(path)
+    if python and not job.machine.find_program(python):
         rule = "the interpreter does not exist or is not executable"
         if os.path.isdir(python):
             rule = "this is a folder; name the interpreter, such as its bin/python"
@@ -195,11 +199,8 @@ def _address(job: CheckedJob) -> Iterator[Finding]:
     if not is_address(section.endpoint_address):
         yield job.broken('write HOST:PORT, such as "172.17.0.1:8300" or "0.0.0.0:8300"', path)
     elif not any(each.has_endpoint for each in job.resolved.sections.environments.values()):
-        yield job.broken(
-            "only an agent has an endpoint; remove the address",
-            path,
-            *[section.key] * bool(section.key),
-        )
+        paths = [path, section.key] if section.key else [path]
+        yield job.broken("only an agent has an endpoint; remove the address", *paths)
 
 
 def _limits(job: CheckedJob) -> Iterator[Finding]:

@@ -36,7 +36,8 @@ def problems(job: CheckedJob) -> Iterator[Finding]:
             yield job.broken(f"{SETS} replaces this key; move it into a table", key)
     if config.data.sets:
         names = [table.name for table in config.data.evaluation_sets]
-    if (best := resolved.get(BEST)) and best not in names:
+    best = resolved.get(BEST)
+    if best and best not in names:
         owner = "data.sets" if config.data.sets and not config.data.eval_sets else SETS
         yield job.broken(f"{owner} has no set of this name", BEST, hint=near_miss(best, names))
     if any(

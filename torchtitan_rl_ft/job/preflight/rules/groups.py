@@ -118,7 +118,8 @@ def engine_gpus(job: CheckedJob) -> Iterator[Finding]:
     """The SGLang arguments that say how many GPUs an engine takes, and which."""
     rollout = job.resolved.sections.rollout
     for i, group in enumerate(engine_groups(rollout)):
-        if problem := _gpu_arguments(engine_arguments(rollout, group), group.nodes_per_engine):
+        problem = _gpu_arguments(engine_arguments(rollout, group), group.nodes_per_engine)
+        if problem:
             if group.engine_args:
                 yield _wrong(job, i, "engine_args", problem)
             else:
@@ -171,7 +172,9 @@ def placement(job: CheckedJob) -> Iterator[Finding]:
     plan = job.whole_plan
     if not all(engines.ranks for engines in plan.engines):  # `engine_gpus` reports it
         return
-    if (needed := plan.active_ranks["trainer"]) > (available := plan.active_ranks["engine"]):
+    needed = plan.active_ranks["trainer"]
+    available = plan.active_ranks["engine"]
+    if needed > available:
         yield job.broken(
             f"colocated trainers need {needed} devices, but the engines have {available}; use "
             'fewer ranks, or placement = "separate"',

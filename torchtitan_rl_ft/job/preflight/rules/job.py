@@ -93,7 +93,10 @@ class CheckedJob:
         except ValueError as e:
             yield self.broken(str(e), path)
             return
-        if argv and not self.machine.find_program(program := argv[0]):
+        if not argv:
+            return
+        program = argv[0]
+        if not self.machine.find_program(program):
             if os.sep not in program:
                 rule = f"there is no program {program!r} on PATH; name a file as ./{program}"
             elif self.machine.exists(program):

@@ -84,7 +84,8 @@ def dump_files(job: CheckedJob) -> Iterator[Finding]:
         template = job.resolved.get(path)
         if not template:
             continue
-        if problem := template_problem(template):
+        problem = template_problem(template)
+        if problem:
             yield job.broken(problem, path)
             continue
         file = str(dump_path(template, folder, 1))

@@ -135,8 +135,12 @@ def plug_ins(job: CheckedJob) -> Iterator[Finding]:
         own, where = reward_of(rl, table), f"data.sets[{i}]"
         origin = job.resolved.origins["data.sets"]
         may_lack = rl.teacher or job.resolved.sections.environment.of_set(table).sets_task
-        for text in [] if table.reward == "" else own.specs or [""] * (not may_lack):
-            if problem := _plug_in_problem(job, "rl.reward", text):
+        specs = [] if table.reward == "" else own.specs
+        if table.reward != "" and not (specs or may_lack):
+            specs = [""]  # which the rule on a plug-in's form refuses
+        for text in specs:
+            problem = _plug_in_problem(job, "rl.reward", text)
+            if problem:
                 problem = problem.replace("rl.reward", "it", 1)
                 yield refusal(f"{where}.reward = {table.reward!r} ({origin}): {problem}")
         if table.reward_weights and len(own.weights) != len(own.specs):
@@ -144,7 +148,8 @@ def plug_ins(job: CheckedJob) -> Iterator[Finding]:
 
 
 def _plug_in(job: CheckedJob, path: str, text: str) -> Iterator[Finding]:
-    if problem := _plug_in_problem(job, path, text):
+    problem = _plug_in_problem(job, path, text)
+    if problem:
         yield job.broken(problem, path)
 
 

@@ -31,7 +31,8 @@ def problems(job: CheckedJob) -> Iterator[Finding]:
     for key, remedy in _REFUSED.items():
         if resolved.get(key):
             yield job.broken(f"LoRA does not work with {key}; {remedy}", key, cause)
-    if resolved.get(backend := "parallelism.spmd_backend") != "spmd_types":
+    backend = "parallelism.spmd_backend"
+    if resolved.get(backend) != "spmd_types":
         yield job.broken('LoRA needs the back end "spmd_types"', backend, cause)
     if job.plan.trains:
         yield from _misfits(job)
@@ -41,9 +42,11 @@ def problems(job: CheckedJob) -> Iterator[Finding]:
 
 
 def mistakes(job: CheckedJob) -> Iterator[Finding]:
-    if path := job.resolved.get(PATH_KEY):
+    path = job.resolved.get(PATH_KEY)
+    if path:
         with contextlib.suppress(ModelConfigError, OSError):  # `problems` reports these
-            if text := other_base(read_config(Path(path)), job.resolved.get(KEY)):
+            text = other_base(read_config(Path(path)), job.resolved.get(KEY))
+            if text:
                 yield mistake(f"{job.resolved.where(PATH_KEY)}: {text}", (PATH_KEY, KEY))
 
 
@@ -51,7 +54,8 @@ def _misfits(job: CheckedJob) -> Iterator[Finding]:
     """A hub model is compared with the adapter when it is fetched."""
     resolved = job.resolved
     try:
-        if path := resolved.get(PATH_KEY):
+        path = resolved.get(PATH_KEY)
+        if path:
             read_config(Path(path))
     except (ModelConfigError, OSError) as e:
         yield refusal(f"{resolved.where(PATH_KEY)}: {e}")

@@ -38,9 +38,9 @@ def model_directory(job: CheckedJob) -> Iterator[Finding]:
     is checked when it is fetched."""
     model = job.resolved.sections.model
     path = model.hf_assets_path
-    if model.flavor not in ("tiny", "hf") and (
-        hint := near_miss(model.flavor.lower(), ("tiny", "hf"))
-    ):
+    own_flavors = ("tiny", "hf")
+    hint = "" if model.flavor in own_flavors else near_miss(model.flavor.lower(), own_flavors)
+    if hint:
         yield job.broken("there is no such flavor", "model.flavor", hint=hint)
         return
     if is_hub_name(path):
@@ -56,9 +56,16 @@ def model_directory(job: CheckedJob) -> Iterator[Finding]:
             yield job.broken("the model directory does not exist", KEY, hint=_hint(Path(path)))
     elif os.path.isfile(path):
         yield job.broken("this is a file; name the model's directory", KEY)
-    elif missing := list(_missing_files(job, path)):
-        yield from (job.broken(f"the model directory holds no {what}", KEY) for what in missing)
-    elif os.path.isdir(path):
+    else:
+        yield from _contents(job, path)
+
+
+def _contents(job: CheckedJob, path: str) -> Iterator[Finding]:
+    """Check that an existing folder holds a whole model, of a kind that the job can use."""
+    missing = list(_missing_files(job, path))
+    for what in missing:
+        yield job.broken(f"the model directory holds no {what}", KEY)
+    if not missing and os.path.isdir(path):
         try:
             check_model(job.resolved, Path(path))
         except (ModelConfigError, OSError) as e:
@@ -81,7 +88,8 @@ def context(job: CheckedJob) -> Iterator[Finding]:
 
 def unapplied_adapter(job: CheckedJob) -> Iterator[Finding]:
     with contextlib.suppress(OSError):  # a problem
-        if text := unused_adapter(job.resolved, source_folder(job.resolved)):
+        text = unused_adapter(job.resolved, source_folder(job.resolved))
+        if text:
             yield mistake(f"{job.resolved.where(KEY)}: {text}", ())  # a resume compares the model
 
 
@@ -109,6 +117,7 @@ def _instead_of_config(folder: Path) -> str:
 
 def _hint(path: Path) -> str:
     with contextlib.suppress(OSError):
-        if similar := near_miss(path.name, os.listdir(path.parent)):
+        similar = near_miss(path.name, os.listdir(path.parent))
+        if similar:
             return similar
     return "; a hub model is named OWNER/NAME"

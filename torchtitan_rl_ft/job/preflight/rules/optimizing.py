@@ -25,7 +25,8 @@ def mistakes(job: CheckedJob) -> Iterator[Finding]:
 def warnings(job: CheckedJob) -> Iterator[Finding]:
     """One flag may turn a file's decay off, or shorten the run for a trial."""
     resolved = job.resolved
-    if (asked := decay.named_by(resolved)) and not decay.decays(resolved):
+    asked = decay.named_by(resolved)
+    if asked and not decay.decays(resolved):
         if resolved.get(decay.RATIO) == 0:
             rule = 'the learning rate does not decay; for a decay, set decay_ratio = "none"'
             yield job.warning(rule, *asked, decay.RATIO)

@@ -57,7 +57,8 @@ def _process_group(job: CheckedJob) -> Iterator[Finding]:
         yield job.broken(f"process_group must be one of {', '.join(PROCESS_GROUPS)}{hint}", key)
     if ft.process_group != "nccl" or not ft.enable:
         return
-    if job.resolved.get(offload := "training.enable_cpu_offload"):
+    offload = "training.enable_cpu_offload"
+    if job.resolved.get(offload):
         rule = 'nccl cannot sum gradients that are offloaded; set process_group to "gloo"'
         yield job.broken(rule, key, offload)
 
@@ -66,7 +67,8 @@ def needed_gpus(job: CheckedJob) -> Iterator[Finding]:
     """For a process that is about to start trainers. Other roles and `check` may lack GPUs."""
     if not job.plan.trains or on_gpus(job.resolved.values):
         return
-    if job.resolved.get(offload := "training.enable_cpu_offload"):
+    offload = "training.enable_cpu_offload"
+    if job.resolved.get(offload):
         yield job.broken("offloading needs GPUs, and the job uses none; remove the key", offload)
     ft = job.resolved.sections.fault_tolerance
     if ft.enable and ft.process_group == "nccl":

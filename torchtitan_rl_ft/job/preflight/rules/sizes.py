@@ -61,7 +61,9 @@ def expert_parallelism(job: CheckedJob) -> Iterator[Finding]:
         return
     if not get("model.hf_assets_path") and get("model.flavor") == "tiny":
         yield job.broken(experts.NO_EXPERTS, experts.DEGREE)
-    elif (shards := get(ranks) // max(1, copies)) % degree:
+        return
+    shards = get(ranks) // max(1, copies)
+    if shards % degree:
         rule = f"expert_parallel_degree must divide the ranks that share a model ({shards})"
         yield job.broken(rule, experts.DEGREE, ranks)
 
