@@ -1,4 +1,9 @@
-"""Whether a job would only repeat the end of a complete run. In doubt, its roles start."""
+"""Decides whether a job would only repeat the end of a complete run.
+
+A scheduler or a script may start a finished job again. Such a job should return its result in
+seconds, without asking for nodes or starting engines. In doubt, its roles start, and find out for
+themselves that nothing is left to do.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +28,14 @@ from torchtitan_rl_ft.weights.export.writer import read_record
 
 
 def nothing_left(job: Resolved, mirrored: Manifest | None) -> bool:
-    """`mirrored` is what the job's mirror holds. Raises ConfigError, OSError."""
+    """Whether the run is complete, and already has all that this job would produce.
+
+    Args:
+        mirrored: What the job's mirror holds. A run with a mirror is complete only once its last
+            step is uploaded.
+
+    Raises ConfigError, OSError.
+    """
     uploaded = mirrored and mirrored.is_complete and mirrored.tip == job.get("training.steps")
     needs_upload = job.get("checkpoint.mirror") and not uploaded
     match JsonlTail(job.run_folder.events, parse=ev.decode_line).last(1):
@@ -35,6 +47,8 @@ def nothing_left(job: Resolved, mirrored: Manifest | None) -> bool:
 
 
 def _has_results(job: Resolved) -> bool:
+    """Whether the last step has the checkpoint, the exports and the evaluation that the job asks
+    for."""
     run, step, wanted = job.run_folder, job.get("training.steps"), job.sections.export
     journal, saved = StoredRun(run.journal), resuming.Resume(job).saved_step
     token = journal.history_id(step)
@@ -56,7 +70,10 @@ def _has_results(job: Resolved) -> bool:
 
 
 def _is_unchanged(job: Resolved, mirrored: Manifest | None, end_wall_s: float) -> bool:
-    """Other keys, code or data may call for another evaluation or export."""
+    """Whether the job has the keys, the code and the data of the one that ended at `end_wall_s`.
+
+    Any change may call for another evaluation or export.
+    """
     earlier, inputs = resuming.earlier_job(job), job.run_folder.latest_inputs()
     for key in resuming.changed_keys(earlier, job):
         chosen = earlier.origins[key].source in (Source.CHOSEN, Source.PLANNED)  # by later checks

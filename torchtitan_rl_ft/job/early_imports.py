@@ -20,8 +20,12 @@ from torchtitan_rl_ft.supervisor.role_spec import interpreter_env
 
 @contextlib.contextmanager
 def early_serving(job: Resolved) -> Generator[EarlyStart | None]:
-    """The process that will be serving, with the engines' fork server. None if the job has no such
-    server on this host."""
+    """Start the process that will become serving, which imports SGLang for the engines' fork
+    server.
+
+    Yields None if the job has no such server on this host. The process is closed with the block, as
+    when the checks refuse the job.
+    """
     early = None
     with contextlib.suppress(ConfigError, OSError):  # the checks report it
         env = server_env(job)
@@ -32,8 +36,11 @@ def early_serving(job: Resolved) -> Generator[EarlyStart | None]:
 
 
 def server_env(job: Resolved) -> dict[str, str] | None:
-    """The environment that serving will want for its first fork server. If it turns out to want
-    another, it starts a new server. Raises ConfigError."""
+    """Predict the environment that serving will want for its first fork server.
+
+    A wrong guess only costs time, because serving then starts a new server. Returns None if the
+    engines run elsewhere or on GPUs. Raises ConfigError.
+    """
     if job.sections.cluster.on_ray or has_accelerator():
         return None
     sections = (default_layout(job) if is_automatic(job) else job).sections

@@ -63,6 +63,8 @@ class Change(msgspec.Struct, frozen=True):
 
     @property
     def is_of_reward(self) -> bool:
+        """Whether the change can alter a score. A frozen group counts, because it may be a judge or
+        a teacher."""
         return self.key in (*load_schema().marked(SHAPES_REWARD), GROUPS, COMPUTED)
 
     @property
@@ -112,7 +114,13 @@ class Experiment(msgspec.Struct):
 
     @classmethod
     def of(cls, job: Resolved, code: Sources, after_step: int, script: str = "") -> Experiment:
-        """It has the code of only those plug-ins that `code` holds."""
+        """Describe a job by the digests of its keys and its code.
+
+        Args:
+            code: The user's sources. Only the plug-ins that it holds get digests.
+            after_step: The step from which the job trains.
+            script: The path of the script that has started the job, if any.
+        """
         file = job.sections.job.config_file
         file = os.path.realpath(file) if os.path.isfile(file) else ""
         found = cls(after_step, str(job.run_folder.path), file, script)
@@ -137,7 +145,11 @@ class Experiment(msgspec.Struct):
 
     @classmethod
     def starting(cls, job: Resolved, code: Sources, after_step: int) -> Experiment:
-        """That of this process's job, whose `code` has been read. Raises OSError."""
+        """Describe the job that this process is starting, whose `code` has been read.
+
+        Unlike `of`, this looks at the host: it adds the calling script, plug-ins in installed
+        packages, and the files that the last job imported by a computed name. Raises OSError.
+        """
         found = cls.of(job, code, after_step, os.environ.get(CALLER_ENV, ""))
         found.execution = os.environ.get(CALLER_ID_ENV, "")
         for path, specs in user_code.with_libraries(job).items():
@@ -151,7 +163,11 @@ class Experiment(msgspec.Struct):
         return found
 
     def _add_value(self, job: Resolved, key: Key) -> None:
-        """A resume recognizes the model and the data by their content, wherever they are."""
+        """Add the digests of one key's value.
+
+        A resume recognizes the model and the data by their content, wherever they are. So their
+        paths go only into `names`.
+        """
         value, path = job.get(key.path), key.path
         is_model = key.section == "model" or path == "lora.adapter_path"
         if not (is_model or (DATA_PATH in key.markers and journaling(job.sections.rollout))):
@@ -171,6 +187,7 @@ class Experiment(msgspec.Struct):
                 self.values[name] = [_digest(code)]
 
     def _add_code(self, path: str, specs: list[PluginSpec], code: Sources) -> None:
+        """Add the digests of the files, objects and script variables behind one key's plug-ins."""
         keys = [spec.key for spec in specs if not loading.is_built_in(spec)]
         if all(key in code.imported for key in keys):
             files = {file: _digest(code.files[file]) for key in keys for file in code.imported[key]}
@@ -181,8 +198,11 @@ class Experiment(msgspec.Struct):
                 self.settings[path] = {pair[0]: _digest(pair) for pair in pairs}
 
     def changes(self, earlier: Experiment, inputs: Path | None) -> list[Change]:
-        """How it differs from `earlier`. A file that has only moved does not count, nor one that
-        the job with these `inputs` wrote itself."""
+        """Return the keys and the code in which this experiment differs from `earlier`.
+
+        Only what both of them know is compared. A file that has only moved does not count, nor one
+        that the job with these `inputs` wrote itself.
+        """
         ours, theirs = self.values, earlier.values
         keys = [key for key in ours if key in theirs and set(ours[key]).isdisjoint(theirs[key])]
         found = [Change(_key_of(key), key.removeprefix(_key_of(key))[1:]) for key in keys]
@@ -194,23 +214,33 @@ class Experiment(msgspec.Struct):
         return found
 
     def deliberate(self, changes: list[Change], earlier: Experiment) -> list[Change]:
-        """Without the values that only follow from other keys, or from the host."""
+        """Keep the changes that a user has made, and drop the values that only follow from other
+        keys or from the host."""
         chosen = {*self.chosen, *earlier.chosen}
         return [change for change in changes if change.code or change.key in chosen]
 
     def by_name(self) -> Experiment:
-        """For a comparison on a machine that does not have the run."""
+        """Return the form for a comparison on a machine that does not have the run, and so cannot
+        recognize its model and data by their content."""
         code = {key: files for key, files in self.code.items() if key != COMPUTED}
         return msgspec.structs.replace(self, values=self.values | self.names, code=code)
 
     def is_certain(self, change: Change, earlier: Experiment) -> bool:
-        """A job may have ended before it imported a file by a computed name."""
+        """Whether both experiments know the file that has changed.
+
+        A job may have ended before it imported a file by a computed name, so a missing one proves
+        nothing.
+        """
         if change.key != COMPUTED:
             return True
         return change.code in self.code[COMPUTED] and change.code in earlier.code[COMPUTED]
 
     def is_mended_by(self, change: Change, code: Sources) -> bool:
-        """Whether its job has failed in what `change` concerns. `code` is the next job's."""
+        """Whether `change` concerns the code in which this experiment's job has failed.
+
+        The user must be able to mend a crash and resume without `recovery.allow_changes`. `code` is
+        the next job's.
+        """
         if self.failed is None:
             return False
         variables = code.values or {}
@@ -218,7 +248,10 @@ class Experiment(msgspec.Struct):
         return change.key in (*_PENALTIES, COMPUTED) or any(change.code in each for each in parts)
 
     def other_origin(self, earlier: Experiment) -> str:
-        """The job file or script of `earlier`, if it is another one and has not just moved."""
+        """Return the job file or script of `earlier` if it is another one than ours, or else "".
+
+        A file that has moved, alone or together with its run, is still the same.
+        """
         for now, was in ((self.file, earlier.file), (self.script, earlier.script)):
             if now and was and now != was:
                 with_run = os.path.relpath(now, self.folder) == os.path.relpath(was, earlier.folder)
@@ -229,8 +262,11 @@ class Experiment(msgspec.Struct):
 
 
 def history(earlier: Resolved) -> list[Experiment]:
-    """Those of a run, oldest first. Without a note, its last job, `earlier`, stands for all. Raises
-    ConfigError, OSError."""
+    """Return the experiments that have trained a run, oldest first.
+
+    If the run has no record, its last job, `earlier`, stands for all its steps. Raises ConfigError,
+    OSError.
+    """
     run = earlier.run_folder
     code = user_code.stored(run.latest_inputs())
     last = Experiment.of(earlier, code, 0)
@@ -244,7 +280,11 @@ def history(earlier: Resolved) -> list[Experiment]:
 
 
 def write(run: RunFolder, past: list[Experiment], own: Experiment) -> None:
-    """`own` replaces those whose steps it trains again. Raises OSError."""
+    """Record `own` as the run's newest experiment, after the `past` ones.
+
+    It replaces those whose steps it trains again. A plain resume extends the last entry, so the
+    record does not grow with each restart. Raises OSError.
+    """
     kept = [each for each in past if each.after_step < own.after_step]
     if past:  # `--run-folder` names neither
         own.file = own.file or past[-1].file
@@ -265,7 +305,8 @@ def note_failure(run: RunFolder, failed: list[str] | None) -> None:
 
 
 def recorded(run: RunFolder) -> list[Experiment]:
-    """Oldest first. Raises ConfigError, OSError."""
+    """Read a run's experiments, oldest first. Raises ConfigError if the file is damaged, and
+    OSError."""
     path = run.journal / FILE
     content = read_if_exists(path)
     if content is None:
@@ -280,6 +321,7 @@ def recorded(run: RunFolder) -> list[Experiment]:
 
 
 def _spellings(job: Resolved, key: Key) -> list[Any]:
+    """Return the forms of a key's value. Two values are the same if they share one."""
     value = job.get(key.path)
     if value and key.path == "data.sets":
         return [[_of_set(table, journaling(job.sections.rollout)) for table in value]]
@@ -304,12 +346,14 @@ def _of_set(table: dict[str, Any], is_recognized: bool) -> dict[str, Any]:
 
 
 def _code_of_set(table: dict[str, Any]) -> dict[str, list[str]]:
+    """Return the plug-ins of a set's own environment, without their folders."""
     return {
         k: list(map(_without_folder, reward_specs(table[k]))) for k in CODE_KEYS if table.get(k)
     }
 
 
 def _without_folder(text: str) -> str:
+    """Return a plug-in's spec in a form that survives a move of its file."""
     spec = PluginSpec.parse(split_library(text)[1])
     if not spec.is_file:
         return loading.lasting(text)
@@ -317,7 +361,10 @@ def _without_folder(text: str) -> str:
 
 
 def _places(job: Resolved, path: str) -> list[str]:
-    """A path means the same after the run, or all that is around it, has moved."""
+    """Return a path as given, as it resolves, and relative to the run.
+
+    One of the three stays the same after the run, or all that is around it, has moved.
+    """
     real = os.path.realpath(path)
     return [path, real, f"RUN/{os.path.relpath(real, job.run_folder.path)}"]
 
@@ -349,14 +396,19 @@ def _installed(spec: PluginSpec) -> bytes:
 
 
 def _computed(code: Sources) -> set[str]:
+    """Return the kept files that no import statement leads to, which the job has imported by a
+    computed name."""
     return code.files.keys() - {path for paths in code.imported.values() for path in paths}
 
 
 def _absent(these: dict[str, str], those: dict[str, str]) -> list[str]:
+    """Return the names in `these` whose digest `those` lack under any name, so that a moved file is
+    not among them."""
     return sorted(name for name, digest in these.items() if digest not in those.values())
 
 
 def _key_of(name: str) -> str:
+    """Return the "section.key" with which a name in `Experiment.values` starts."""
     return ".".join(name.split(".")[:2])
 
 

@@ -20,8 +20,11 @@ from torchtitan_rl_ft.task.plugins.sources import Sources
 
 
 def freeze(resolved: Resolved, code: Sources | None = None) -> None:
-    """Create `inputs/job-N` for a job that has passed its checks. `code` is what it has read
-    before them. Raises ConfigError, OSError."""
+    """Copy the data and the code of a job that has passed its checks to `inputs/job-N`.
+
+    Its roles read these copies, so a role that restarts gets what the others have. `code` is what
+    the job has read before its checks. Raises ConfigError, OSError.
+    """
     run = resolved.run_folder
     earlier = run.latest_inputs()
     last = int(earlier.name.removeprefix("job-")) if earlier else 0
@@ -50,7 +53,11 @@ def keep_images_of_stage(run: RunFolder) -> None:
 
 
 def remove_earlier_data(run: RunFolder) -> None:
-    """Not for a role that is started by hand: another one may have just frozen its own."""
+    """Free the space that the data and the images of earlier jobs take. Their code stays.
+
+    Do not call this for a role that is started by hand, because another one may have just frozen
+    its own inputs.
+    """
     for data in run.inputs.glob("job-*/data"):
         if data.parent != run.latest_inputs():
             shutil.rmtree(data, ignore_errors=True)

@@ -1,4 +1,8 @@
-"""Records which model a run started from, and recognizes that model in any folder."""
+"""Records which model a run started from, and recognizes that model in any folder.
+
+A path does not identify a model: the folder may have moved, or hold other weights by now. So the
+run keeps the model's small files and a digest of its weights, and a resume compares those.
+"""
 
 from __future__ import annotations
 
@@ -44,8 +48,11 @@ from torchtitan_rl_ft.weights.model_digest import DIGEST_FILE, weights_digest
 
 
 def record_model(resolved: Resolved, *, fresh: bool) -> None:
-    """Keep the model's config, its tokenizer and a digest of its weights in the run folder. Exports
-    then outlive the user's model folder. Raises ModelConfigError, OSError."""
+    """Keep the model's config, its tokenizer and a digest of its weights in the run folder.
+
+    A resume compares its model with them, and exports outlive the user's model folder. Unless the
+    run is `fresh`, an existing record stays. Raises ModelConfigError, OSError.
+    """
     source, target = model_folder(resolved), metadata_folder(resolved)
     kept = None if has_trainers(resolved) else LoraRecord.read(resolved)
     if kept and kept.own_tokenizer:
@@ -79,11 +86,12 @@ def record_model(resolved: Resolved, *, fresh: bool) -> None:
 def model_differences(
     earlier: Resolved, resolved: Resolved, source: Path | None = None
 ) -> list[str]:
-    """The parts in which the job's model differs from the run's. What the run has not recorded is
-    read from the `earlier` job's model folder, if it exists. Raises ModelConfigError, OSError, and
-    ConfigError for another LoRA adapter.
+    """Name the parts in which the job's model differs from the run's, such as "weights".
 
+    What the run has not recorded is read from the `earlier` job's model folder, if that exists.
     `source` stands in for a model that the job has not provided yet, and may lack weights.
+
+    Raises ModelConfigError, OSError, and ConfigError for another LoRA adapter.
     """
     kept, old = metadata_folder(resolved), model_folder(earlier)
     new = source or source_folder(resolved)
@@ -110,11 +118,14 @@ def model_differences(
 
 
 def _new_initial(resolved: Resolved) -> InitialCheckpoint | None:
+    """Identify the checkpoint that a new run starts from, so that a resume can tell if it was
+    replaced."""
     named = InitialCheckpoint.named_by(resolved)
     return named and replace(named, path=os.path.abspath(named.path), digest=named.digest_now())
 
 
 def _lora_record(resolved: Resolved, source: Path) -> LoraRecord | None:
+    """Describe the job's adapter and its initial weights. Returns None for a job without LoRA."""
     if not has_trainers(resolved):  # the folder may hold the checkpoints of another job
         return LoraRecord.read(resolved)
     lora = job_lora(resolved, source)
@@ -133,7 +144,7 @@ def _lora_record(resolved: Resolved, source: Path) -> LoraRecord | None:
 
 
 def _require_same_lora(resolved: Resolved, source: Path) -> None:
-    """Raises ConfigError."""
+    """Raise ConfigError if the run's checkpoints belong to another adapter, or to none."""
     old, new = LoraRecord.read(resolved), _lora_record(resolved, source)
     if old is None or new is None:
         key = PATH_KEY if resolved.get(PATH_KEY) else "lora.rank"
@@ -150,6 +161,7 @@ def _require_same_lora(resolved: Resolved, source: Path) -> None:
 
 
 def _metadata(folder: Path) -> dict[str, Any]:
+    """Return what identifies a model apart from its weights, by the name that the user is told."""
     try:
         template = ChatTemplate.of(folder).definition
     except ValueError:  # a job that uses the template reports this

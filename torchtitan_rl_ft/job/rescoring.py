@@ -73,6 +73,8 @@ _SO = ", so something that it reads has changed"
 
 @dataclass(frozen=True, eq=False)
 class _Group:
+    """A prompt group of a stored batch, with the scores that it was trained on."""
+
     prompt: Prompt
     responses: list[Response]
     scores: dict[str, list[float]]
@@ -83,6 +85,8 @@ class _Group:
 
 
 class _Place(NamedTuple):
+    """Where one score belongs: a response in a group, and the function that gave it."""
+
     group: _Group
     function: str
     sample: int
@@ -113,7 +117,8 @@ def check_scores(job: Resolved, step: int) -> None:
 
 
 def predict_resume(job: Resolved, step: int, warn: Warn) -> None:
-    """What `check_resume` would find in the batch of `step`. Raises ConfigError, OSError."""
+    """Tell `torchtitan check` what `check_resume` would find in the batch of `step`. Raises
+    ConfigError, OSError."""
     try:
         change = changed_reward(job, step)
         if change:
@@ -162,8 +167,11 @@ def _other_reward(job: Resolved, change: str) -> WrongReward:
 
 
 def changed_reward(job: Resolved, step: int) -> str:
-    """Describe a score in the batch of `step` that has changed. Empty if none has. Raises
-    Unchecked, OSError."""
+    """Score a part of the batch of `step` again, and describe a score that has changed.
+
+    Returns an empty string if none has, or if the batch has nothing to compare. Raises Unchecked,
+    OSError.
+    """
     if not rescored_specs(job.sections):
         return ""
     with _checking(), tempfile.TemporaryDirectory() as scratch:
@@ -193,7 +201,11 @@ def _checking() -> Generator[None]:
 
 
 def _stored_groups(job: Resolved, step: int, codec: Codec) -> Iterator[_Group]:
-    """A function that has left a response unscored may have seen only a part of the group."""
+    """Read the groups of a step's batch back from the journal.
+
+    A function that has left a response unscored may have seen only a part of the group, so its
+    scores are left out.
+    """
     with read_journal(job.run_folder.journal, thorough=False, stopped=not is_supervised()) as rows:
         reach = Reach(rows)
         paths = reach.batch_files(step, step)
@@ -220,7 +232,10 @@ def _stored_groups(job: Resolved, step: int, codec: Codec) -> Iterator[_Group]:
 
 
 def _chosen(groups: list[_Group]) -> list[_Group]:
-    """Those with the most different scores come first."""
+    """Pick the groups to score again: one of each set, and more up to `RESPONSES`.
+
+    Those with the most different scores come first.
+    """
     groups = sorted(groups, key=lambda group: -sum(len(set(s)) for s in group.scores.values()))
     chosen = list({group.prompt.data_set: group for group in reversed(groups)}.values())
     for group in groups:
@@ -230,8 +245,10 @@ def _chosen(groups: list[_Group]) -> list[_Group]:
 
 
 class _Trial:
-    """Scores `groups` with all functions but the `skipped` ones. Methods raise what `_checking`
-    catches."""
+    """Scores some stored groups again, with all functions but the `skipped` ones.
+
+    Methods raise what `_checking` catches.
+    """
 
     def __init__(
         self,
@@ -253,7 +270,7 @@ class _Trial:
 
     @classmethod
     def of(cls, job: Resolved, context: PluginContext, codec: Codec, step: int) -> _Trial | None:
-        """None if the batch of `step` has nothing to compare."""
+        """Prepare a trial on the batch of `step`. Returns None if it has nothing to compare."""
         groups = _chosen(list(_stored_groups(job, step, codec)))
         if not groups:
             return None
@@ -269,8 +286,11 @@ class _Trial:
         return cls(job, context, groups, step, skipped)
 
     def read_data(self, inputs: Inputs, scratch: Path) -> bool:
-        """Return False if the groups are of an earlier stage's data. A complete run has removed its
-        images."""
+        """Take from the data what the rewards need: the epoch's length and the groups' images.
+
+        A complete run has removed its images, so they are written to `scratch`. Returns False if
+        the groups are of an earlier stage's data.
+        """
         data = inputs.dataset
         if data is None:
             return True
@@ -285,6 +305,11 @@ class _Trial:
         return True
 
     async def change(self) -> str:
+        """Describe a score that differs from the stored one in every repeat, or return "".
+
+        A function whose own repeats disagree is random, or depends on the step. Its differences
+        prove nothing.
+        """
         async with self._rewards() as rewards:
             first = await self._scores(rewards)
         changed = [at for at, score in first.items() if _differ(score, at.stored)]
@@ -309,7 +334,8 @@ class _Trial:
 
     @contextlib.asynccontextmanager
     async def _rewards(self) -> AsyncGenerator[WeightedRewards]:
-        """No engine runs, so a function that asks a `Judge` gives no score."""
+        """Open the job's rewards in workers of their own. No engine runs, so a function that asks a
+        `Judge` gives no score."""
         rewards = await open_rewards(
             self._job,
             self._context,
@@ -326,7 +352,8 @@ class _Trial:
             await rewards.close()
 
     async def _scores(self, rewards: WeightedRewards) -> dict[_Place, float]:
-        """A failed call gives no score. Raises CallsKeepFailing if a function cannot be called."""
+        """Score every group once. A failed call gives no score. Raises CallsKeepFailing if a
+        function cannot be called."""
         found: dict[_Place, float] = {}
         for group in self._groups:
             for tries in itertools.count(1):
@@ -340,7 +367,8 @@ class _Trial:
     async def _add_scores(
         self, rewards: WeightedRewards, group: _Group, found: dict[_Place, float]
     ) -> CallsKeepFailing | None:
-        """Return the failure of a function that has no score in `found` yet."""
+        """Add one group's scores to `found`. Return the failure of a function that has no score
+        there yet."""
         judged = await rewards.judge(group.prompt, group.responses)
         for term in rewards.of(group.prompt).terms:
             scores = judged.scores[term.name]

@@ -3,6 +3,16 @@
 A job is refused if the run is another job's, or if stored state contradicts it. Else its changes
 apply from the checkpoint on. The stored configuration may belong to a start that failed, so most
 refusals rest on that state, or on the run's experiments (experiment.py).
+
+`Resume.check` asks, in this order:
+
+1. Is the model the run's?
+2. Can the job load the checkpoint, with its optimizer, and does it keep the keys that are fixed?
+3. Can its source continue from the journal's position in the data?
+4. Is it the same experiment, or has the user allowed the change with `recovery.allow_changes`?
+
+A change that shapes samples, such as another reward, discards those after the checkpoint. Any
+other job trains the journal's sealed batches again, and so repeats no generation.
 """
 
 from __future__ import annotations
@@ -86,12 +96,14 @@ _OPTIMIZER_ENTRIES = {
 
 
 def earlier_job(resolved: Resolved) -> Resolved:
-    """The last job in the run folder. Without its configuration, no key counts as changed."""
+    """Return the last job in the run folder. If its configuration is lost, return the job itself,
+    so that no key counts as changed."""
     return choices.earlier_job(resolved) or resolved
 
 
 def changed_keys(earlier: Resolved, resolved: Resolved) -> list[str]:
-    """Leaves out the values that only follow from other keys."""
+    """Return the keys that have another value than in the `earlier` job, without those that only
+    follow from other keys."""
     ignored = {*load_schema().marked(PER_START), *earlier.missing}
     return [
         key
@@ -103,7 +115,10 @@ def changed_keys(earlier: Resolved, resolved: Resolved) -> list[str]:
 
 
 def require_same_model(earlier: Resolved, resolved: Resolved, source: Path | None = None) -> None:
-    """Raises ConfigError, OSError."""
+    """Refuse a job whose model is not the one that the run began with.
+
+    `source` stands in for a model that the job has not provided yet. Raises ConfigError, OSError.
+    """
     with model_errors(resolved):
         parts = model_differences(earlier, resolved, source)
     if parts == ["chat template"] and (earlier.get(TEMPLATE_KEY) or resolved.get(TEMPLATE_KEY)):
@@ -121,27 +136,38 @@ def require_same_model(earlier: Resolved, resolved: Resolved, source: Path | Non
 
 
 def kept_session_warnings(resolved: Resolved) -> Iterator[str]:
-    """A session refuses most changes. It accepts these, which serving reads only as it starts."""
+    """Warn of changed keys that a kept session ignores.
+
+    A session refuses most changes. It accepts these, which serving reads only as it starts.
+    """
     for key in changed_keys(earlier_job(resolved), resolved):
         if READ_ONCE_BY_SERVING in load_schema().find(key).markers:
             yield f"{resolved.where(key)} does not apply to the kept serving role"
 
 
 def border_of(job: Resolved) -> Border | None:
-    """Where the job may begin a new stage: at the checkpoint. Raises ConfigError, OSError."""
+    """Return the checkpoint's place in the data, where the job may begin a stage with other data.
+
+    Returns None unless the user allows changes. Raises ConfigError, OSError.
+    """
     if not (job.get(ALLOW) and job.sections.data.has_rows and journaling(job.sections.rollout)):
         return None
     return border_at(job.run_folder, saved_step(job))
 
 
 def saved_step(job: Resolved) -> int:
-    """That of the checkpoint from which the job resumes, or 0. Raises ConfigError, OSError."""
+    """Return the step of the checkpoint from which the job resumes, or 0. Raises ConfigError,
+    OSError."""
     saved = _newest_checkpoint(earlier_job(job), job)
     return saved[1].step if saved else 0
 
 
 def order_discard(job: Resolved, after_step: int) -> None:
-    """Have all samples after a step generated again. Raises ConfigError, OSError."""
+    """Have all samples after a step generated again.
+
+    Only the rollout role writes to the journal, so this leaves a numbered order for it. Raises
+    ConfigError, OSError.
+    """
     order = DiscardOrder.read(job)
     last = max(StoredRun(job.run_folder.journal).last_order(), order.number if order else 0)
     DiscardOrder(after_step, last + 1).write(job)
@@ -194,6 +220,7 @@ def _needed_its_user(job: Resolved) -> bool:
 
 
 def trains_nothing(job: Resolved) -> str:
+    """Return the message for a job whose run is already complete."""
     return (
         f"this job trains nothing: the run in {job.run_folder.path} is complete. To train on, "
         f"raise {_length_key(job)}"
@@ -201,10 +228,19 @@ def trains_nothing(job: Resolved) -> str:
 
 
 class Resume:
-    """A job in a run folder that holds a checkpoint or a journal. `code` is what the job has read
-    of the user's files. Raises ConfigError, OSError."""
+    """A job in a run folder that holds a checkpoint or a journal.
+
+    The start checks call `check`, which only reads. Once the job is admitted, `setup.py` prints its
+    `changes` and their `consequences`, and calls `record`.
+
+    Attributes:
+        earlier: The last job in the folder.
+        saved_step: The step of the newest intact checkpoint, or 0.
+    """
 
     def __init__(self, resolved: Resolved, code: Sources | None = None) -> None:
+        """Read the run's state. `code` is what the job has read of the user's files. Raises
+        ConfigError, OSError."""
         self._job, self.earlier = resolved, earlier_job(resolved)
         self._changed = changed_keys(self.earlier, resolved)
         self._checkpoint = _newest_checkpoint(self.earlier, resolved)
@@ -276,6 +312,7 @@ class Resume:
         return text
 
     def changes(self) -> list[str]:
+        """Describe each changed key with its new and its old value."""
         return [self._change(key) for key in self._changed]
 
     def consequences(self) -> Iterator[str]:
@@ -309,7 +346,10 @@ class Resume:
         experiment.write(self._job.run_folder, self._past, self._own)
 
     def _changes_to_samples(self) -> list[Change]:
-        """Against each experiment that may have made a sample after the checkpoint."""
+        """Return the changes that outdate the samples after the checkpoint.
+
+        The job is compared with each experiment that may have made one of them.
+        """
         first = self._trainer_of(self.saved_step + 1)
         latest = self._job.run_folder.latest_inputs()
         found = (self._own.changes(each, latest) for each in self._past[first:])
@@ -320,12 +360,16 @@ class Resume:
         return max((i for i, each in enumerate(self._past) if each.after_step < step), default=0)
 
     def _differences(self, earlier: Experiment) -> list[Change]:
+        """Return what the user has changed since an earlier experiment."""
         found = self._own.changes(earlier, self._job.run_folder.latest_inputs())
         return self._own.deliberate(found, earlier)
 
     def _changes_to_reward(self) -> list[Change]:
-        """Against the reward that has trained the checkpoint. Empty if the user has already allowed
-        this one to go on from there, or if the job trains from the initial model again."""
+        """Return how the job's reward differs from the one that has trained the checkpoint.
+
+        The result is empty if the user has already allowed this reward to go on from there, or if
+        the job trains from the initial model again.
+        """
         trainer, *later = self._past[self._trainer_of(self.saved_step) :]
         if self.earlier.get("training.steps") <= self.saved_step:
             later = []  # the last job was only allowed to evaluate
@@ -341,7 +385,11 @@ class Resume:
         return min(map(against, accepted), key=len) if self.saved_step else []
 
     def _ownership_problems(self) -> Iterator[str]:
-        """Why the run's result would not be this job's. The first reason is the strongest."""
+        """Yield why the run's result would not be this job's, the strongest reason first.
+
+        A resume is automatic, so two experiments that share a folder by mistake must not continue
+        one another, or return one another's model.
+        """
         job, saved, last = self._job, self.saved_step, self._past[-1]
         if not (saved or self._sealed_step):
             return
@@ -422,6 +470,8 @@ class Resume:
         return False
 
     def _named(self, changes: list[Change]) -> str:
+        """List changes for a message."""
+
         def name(change: Change) -> str:
             if change.code:
                 return f"version of {change.code}"
@@ -430,6 +480,7 @@ class Resume:
         return listed(list(dict.fromkeys(map(name, changes))))
 
     def _checkpoint_problems(self, model: Path) -> Iterator[str]:
+        """Yield why the job cannot load the run's checkpoint, or cannot do without one."""
         job = self._job
         if self._checkpoint is None:
             yield from self._left_behind()
@@ -455,7 +506,8 @@ class Resume:
             )
 
     def _left_behind(self) -> Iterator[str]:
-        """A copy of a run lacks the checkpoints that were outside its folder."""
+        """Refuse a copy of a run that lacks the checkpoints which were outside the original's
+        folder."""
         run = self._job.run_folder
         copied = [home for home in former_homes(run) if home.copied]
         if self._journal.needs_checkpoint() and copied:
@@ -467,7 +519,11 @@ class Resume:
             )
 
     def _data_problems(self, model: Path) -> Iterator[str]:
-        """Also notes whether the job leaves the stage of the run's last prompt."""
+        """Yield why the job's source cannot continue from the journal's position.
+
+        This opens the data. It also notes whether the job leaves the stage of the run's last
+        prompt.
+        """
         sections, border = self._job.sections, border_of(self._job)
         cursor = self._journal.cursor()
         if cursor is None:
@@ -496,17 +552,21 @@ class Resume:
             yield f"cannot resume with {where}: {e}{hint}"
 
     def _refuse(self, why: str, flag: Flag) -> Iterator[str]:
+        """Yield a refusal if any key with this marker has changed."""
         keys = self._marked(flag)
         if keys:
             yield f"cannot resume with {', '.join(map(self._change, keys))}: {why}; {REMEDY}"
 
     def _marked(self, flag: Flag) -> list[str]:
+        """Return the changed keys that have this marker."""
         return self._keys(*load_schema().marked(flag))
 
     def _keys(self, *among: str) -> list[str]:
+        """Return the changed keys that are `among` these."""
         return [key for key in self._changed if key in among]
 
     def _change(self, key: str) -> str:
+        """Describe a changed key. Of a table, only the entries that differ are shown."""
         values = {"now": self._job.get(key), "was": self.earlier.get(key)}
         found = list(differences(key, values)) or [(key, values)]
         return ", ".join(f"{name} = {of['now']!r} (was {of['was']!r})" for name, of in found)
@@ -523,6 +583,8 @@ def _length_key(job: Resolved) -> str:
 
 
 def _newest_checkpoint(*jobs: Resolved) -> tuple[Path, Marker] | None:
+    """Find the newest intact checkpoint in the checkpoint folder of any of these jobs. Raises
+    ConfigError if its format is unknown."""
     folders = {job.run_folder.path / job.get("checkpoint.folder") for job in jobs}
     found = [checkpoint for folder in folders for checkpoint in finder(folder)()]
     for checkpoint in sorted(found, key=CheckpointFolder.recency, reverse=True):

@@ -23,8 +23,12 @@ POLL_S = 0.5
 
 
 def end_job_if_deterministic(folder: RunFolder, error: Exception, step: int) -> None:
-    """An error is deterministic if its type says so, or if the previous start of the role met
-    the same one at the same step. I/O errors may pass, so they are always retried."""
+    """End the job if a restart of the rollout role would only meet `error` again.
+
+    That is so if the error's type says so, or if the previous start of the role met the same error
+    at the same step. Otherwise the error is noted for the next start. I/O errors may pass, so they
+    are always retried.
+    """
     note = note_of(folder, Owner.from_environment(), ".rollout_error.json")
     if note is None or storage_failure(error):
         return
@@ -48,6 +52,8 @@ def end_job_if_deterministic(folder: RunFolder, error: Exception, step: int) -> 
 
 
 async def stop_trainers_when_fatal(folder: RunFolder, ledger: Ledger) -> None:
+    """Wait until any role has declared the job's end, and then fail the ledger, which tells the
+    trainers."""
     while (found := fatal.declared(folder)) is None:
         await asyncio.sleep(POLL_S)
     ledger.fail(found.cause)

@@ -1,4 +1,9 @@
-"""The lock that keeps a run folder for one job or command at a time."""
+"""The lock that keeps a run folder for one job or command at a time.
+
+The operating system holds the lock, so it ends with its process and leaves nothing stale behind.
+The file holds the owner's host name. A job that finds it locked can thus tell a job on this host
+from one on a head that may be lost, whose lock the file server drops only after a while.
+"""
 
 from __future__ import annotations
 
@@ -26,8 +31,11 @@ LOST_LOCK_WAIT_S = 600.0
 
 @contextmanager
 def exclusive(folder: RunFolder, *, wait: bool = False) -> Generator[None]:
-    """Lock the run folder for one supervisor. Raises ConfigError if another one holds it, or if
-    its file system has no locks. With `wait`, a lock of another host gets time to expire."""
+    """Lock the run folder for one supervisor, and note this host in the lock file.
+
+    With `wait`, a lock of another host gets time to expire. Raises ConfigError if another
+    supervisor holds the lock, or if the file system has no locks.
+    """
     folder.create()
     fd = os.open(folder.path / LOCK_FILE, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
     try:
@@ -69,6 +77,7 @@ def briefly(folder: RunFolder, limit_s: float) -> Generator[None]:
 
 @contextmanager
 def _lock_errors(folder: RunFolder) -> Generator[None]:
+    """Turn the error of a file system without locks into a ConfigError with the remedy."""
     try:
         yield
     except OSError as e:
@@ -78,6 +87,7 @@ def _lock_errors(folder: RunFolder) -> Generator[None]:
 
 
 def _lock(fd: int, folder: RunFolder, wait: bool) -> None:
+    """Take the lock, or raise a ConfigError that is transient if its holder is about to go."""
     if _acquire(fd, LOCK_RETRY_S):  # `status` and `check` hold the lock for a moment to test it
         return
     host = _other_host(fd)
@@ -107,6 +117,7 @@ def _other_host(fd: int) -> str:
 
 
 def _held(folder: RunFolder, host: str) -> str:
+    """Return the message for a folder that another job holds, on `host` or here."""
     problem = (
         f"another `torchtitan run` is running in {folder.path}: wait for it, or set "
         "job.dump_folder to another folder"
@@ -120,6 +131,7 @@ def _held(folder: RunFolder, host: str) -> str:
 
 
 def _acquire(fd: int, limit_s: float) -> bool:
+    """Try to take the lock for up to `limit_s`, and return whether that worked."""
     end_s = time.monotonic() + limit_s
     while not files.lock(fd):
         if time.monotonic() >= end_s:

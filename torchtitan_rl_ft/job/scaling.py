@@ -1,5 +1,9 @@
 """The supervisor's side of `torchtitan scale`: adds and removes replica groups and engines. It
-also moves groups off nodes that are being drained, and tells Ray's autoscaler the job's size."""
+also moves groups off nodes that are being drained, and tells Ray's autoscaler the job's size.
+
+A change lasts for this job only. A group that is removed leaves at a step boundary, when the
+ledger tells it to. A new one heals from the others, as a restarted group does.
+"""
 
 from __future__ import annotations
 
@@ -72,11 +76,19 @@ def why_refused(job: Resolved, groups: int) -> str | None:
 
 
 class Scale(msgspec.Struct):
+    """The body of `POST /v1/scale`. A count that is None stays as it is."""
+
     replica_groups: int | None = None
     engines: int | None = None
 
 
 class Scaler:
+    """Changes the numbers of a running job's replica groups and engines.
+
+    It starts and removes groups itself, through the supervisor. Engines belong to serving, to which
+    it passes the request with the GPUs that they may use.
+    """
+
     def __init__(self, job: Resolved, supervisor: JobSupervisor, secret: str) -> None:
         self._job, self._supervisor, self._secret = job, supervisor, secret
         self._plan, self._devices = JobPlan.of(job.sections), supervisor.job.devices
@@ -104,6 +116,8 @@ class Scaler:
             await runner.cleanup()
 
     def _watch_cluster(self) -> None:
+        """Start the tasks that follow a Ray cluster: draining nodes, crowding and the
+        autoscaler."""
         from torchtitan_rl_ft.supervisor.launchers import ray_cluster
 
         sections, plan = self._job.sections, ClusterPlan.read(self._job.run_folder)
@@ -117,12 +131,17 @@ class Scaler:
         return any(group.waits_for_node for group in self._groups())
 
     async def _scale(self, request: web.Request) -> web.Response:
-        """A refused request changes nothing."""
+        """Handle `POST /v1/scale`. A refused request changes nothing."""
         asked = await server.read_body(request, Scale)
         async with self._one_at_a_time:
             return await self._apply(asked.replica_groups, asked.engines)
 
     async def _apply(self, groups: int | None, engines: int | None) -> web.Response:
+        """Carry out one request, and answer with the old and the new counts.
+
+        Engines go first, because serving may still refuse, and groups cannot. Every request also
+        retries the parked roles.
+        """
         if self._supervisor.job.ending:
             raise server.RequestError(409, "the job is ending")
         more = max(0, (groups or 0) - len(self._groups()))
@@ -150,7 +169,7 @@ class Scaler:
         return web.json_response(answer)
 
     async def _nodes(self) -> list[Node] | None:
-        """None if the job runs on this host."""
+        """Return the cluster's nodes, or None if the job runs on this host."""
         if not self._plan.on_cluster:
             return None
         from torchtitan_rl_ft.supervisor.launchers import ray_cluster
@@ -158,6 +177,7 @@ class Scaler:
         return await asyncio.to_thread(ray_cluster.nodes)
 
     def _no_room(self, more: int) -> str | None:
+        """Say why this host's GPUs cannot hold `more` replica groups, or return None."""
         if not self._devices.gpus:
             return None
         room = len(self._devices.free)
@@ -166,12 +186,14 @@ class Scaler:
         return f"the {len(self._devices.gpus)} visible GPUs have room for {room} more"
 
     def _engine_gpus(self, more_groups: int) -> list[int] | None:
-        """None if engines and trainers do not compete for GPUs."""
+        """Return the GPUs that engines may use once `more_groups` are added. None if engines and
+        trainers do not compete for GPUs."""
         apart = self._plan.publishes and not self._plan.colocated
         return self._devices.left_to_engines(more_groups) if apart and self._devices.gpus else None
 
     async def _scale_engines(self, count: int | None, gpus: list[int] | None) -> int:
-        """Returns the previous count."""
+        """Ask serving for `count` engines on `gpus`, and return the previous count. Raises
+        RequestError."""
         try:
             return (await self._call("serving", ScaleRequest(count, gpus), DRAIN_WAIT_S)).previous
         except RoleRefused as e:
@@ -180,10 +202,14 @@ class Scaler:
             raise server.RequestError(503, f"{e}: try again when the serving role is up") from e
 
     def _groups(self) -> list[Role]:
+        """Return the replica groups that are not leaving. Parked ones count."""
         return [w for w in self._supervisor.job.workers if not (w.leaving or w.gone.is_set())]
 
     def _scale_groups(self, count: int) -> None:
-        """Parked groups leave first, then the highest ids. New groups take the lowest free ids."""
+        """Add or remove replica groups until there are `count`.
+
+        Parked groups leave first, then the highest ids. New groups take the lowest free ids.
+        """
         groups = sorted(self._groups(), key=lambda w: (w.policy.parked, replica_id(w.name)))
         for role in groups[count:]:
             role.leaving = True
@@ -202,7 +228,10 @@ class Scaler:
                 self._supervisor.add(standby_spec(*arguments))
 
     async def _leave_draining_nodes(self) -> None:
-        """A group leaves at a step boundary and a standby at once. Both start again elsewhere."""
+        """Move roles off the nodes that Ray drains.
+
+        A group leaves at a step boundary and a standby at once. Both start again elsewhere.
+        """
         while True:
             await asyncio.sleep(ASK_AGAIN_S)
             for role in list(self._supervisor.job.roles.values()):
@@ -219,6 +248,8 @@ class Scaler:
         await self._try("rollout", LeaveRequest(replica_id=replica_id(role.name), reason=reason))
 
     async def _remove(self, role: Role) -> None:
+        """Wait until a group has left at a step boundary, and then end its standbys and free its
+        GPUs."""
         while not role.gone.is_set():
             await self._ask_to_leave(role, "removed by torchtitan scale")
             await wait_up_to(role.gone.wait(), ASK_AGAIN_S)
@@ -235,13 +266,14 @@ class Scaler:
         ev.emit(role, ev.Scale, phase="removed", count=len(self._groups()))
 
     async def _try(self, role: str, request: Request[object]) -> None:
+        """Send a request whose failure only needs a line in the log."""
         try:
             await self._call(role, request)
         except (RoleRefused, RoleUnreachable) as e:
             logger.warning("%s: %s", request.route, e)
 
     async def _call(self, role: str, request: Request[Answer], waits_s: float = 0.0) -> Answer:
-        """`waits_s` is how long the route may wait before it answers."""
+        """Send a request to a role. `waits_s` is how long the route may wait before it answers."""
 
         def post() -> Answer:
             client = RoleClient(role, lambda: self._job.run_folder.role_url(role), self._secret)
@@ -252,7 +284,11 @@ class Scaler:
 
 
 def without_room(job: Resolved, nodes: Iterable[Node], added: Mapping[str, int]) -> dict[str, int]:
-    """The keys are "engines" and "replica_groups". Room is given in the order of `added`."""
+    """Count the added roles that must wait for a node.
+
+    The keys of `added` and of the result are "engines" and "replica_groups". Room is given in the
+    order of `added`.
+    """
     plan = ClusterPlan.read(job.run_folder)
     roles = JobPlan.of(job.sections).spanning(plan.nodes_per_group)
     nodes = [node for node in nodes if not node.is_among(plan.excluded)]

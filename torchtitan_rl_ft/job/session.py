@@ -1,4 +1,9 @@
-"""The job's side of its serving session: find it, take it over, detach from it or end it."""
+"""The job's side of its serving session: find it, take it over, detach from it or end it.
+
+A session is the serving role with its engines. Engines take minutes to start, so the session can
+outlive a job that fails or is preempted, and the next job takes it over. Its record lies outside
+the run folder (base/session_folder.py). `serving/session/` is the other side.
+"""
 
 from __future__ import annotations
 
@@ -64,6 +69,8 @@ def retain_ttl_s(resolved: Resolved) -> float:
 
 
 def claim_of(resolved: Resolved, owner: Owner) -> Claim:
+    """Build a job's request to own its session. Serving compares the keys that it cannot change,
+    and applies the others."""
     identity = identify(resolved)
     return Claim(
         owner,
@@ -95,7 +102,13 @@ class SessionCluster(Protocol):
 
 
 class Session:
-    """The session of one job. `serving` is set if an earlier job's role was taken over."""
+    """The serving session of one job, whether it exists yet or not.
+
+    Attributes:
+        folder: Where the session's record and locks are.
+        owner: This job, as the session knows it.
+        serving: The serving role of an earlier job, if this one has taken it over.
+    """
 
     def __init__(self, resolved: Resolved) -> None:
         self._resolved = resolved
@@ -117,6 +130,7 @@ class Session:
             self.discard()
 
     def _record(self) -> SessionRecord | None:
+        """Read the session's record, if it has one. Raises ConfigError if that is unreadable."""
         try:
             return self.folder.read()
         except SessionUnreadable as e:
@@ -146,6 +160,7 @@ class Session:
         return moved or not (record.serving.alive() or self.kept_places(cluster))
 
     def kept_places(self, cluster: SessionCluster) -> list[Actor]:
+        """Return the Ray actors that hold the devices of the session's engines."""
         return cluster.actors(f"{self.folder.places_owner}/")
 
     def take_over(self) -> None:
@@ -233,7 +248,8 @@ class Session:
         return self.folder.secret() if self.serving is not None else None
 
     def role(self, spec: RoleSpec) -> RoleSpec:
-        """Adapt the serving role's `spec` to this session. Other roles stay as they are."""
+        """Adapt the serving role's `spec` to this session, so that the supervisor adopts a running
+        role instead of starting one. Other roles stay as they are."""
         if spec.name != SERVING:
             return spec
         adopt = None
@@ -244,7 +260,10 @@ class Session:
         )
 
     def _attach(self, serving: ServingAt, claim: Claim) -> bool:
-        """Kills the role and returns False if it does not answer. Raises ConfigError."""
+        """Ask a living serving role to accept this job as its owner.
+
+        Kills the role and returns False if it does not answer. Raises ConfigError if it refuses.
+        """
         client = client_of(self.folder, serving)
         try:
             call(client, claim, ATTACH_TIMEOUT_S)
@@ -353,7 +372,8 @@ async def end_if_abandoned(folder: SessionFolder, limit_s: float) -> bool:
 
 
 def living_processes(folder: SessionFolder) -> set[ProcessId]:
-    """Raises SessionUnreadable."""
+    """Return the session's processes on this host, with their descendants. Raises
+    SessionUnreadable."""
     record = _of_this_host(folder)
     roots = folder.engine_processes()
     if record is not None:
@@ -363,7 +383,8 @@ def living_processes(folder: SessionFolder) -> set[ProcessId]:
 
 
 def _of_this_host(folder: SessionFolder) -> SessionRecord | None:
-    """Raises SessionUnreadable for a session on another host, whose pids mean nothing here."""
+    """Read a session's record. Raises SessionUnreadable for a session on another host, whose pids
+    mean nothing here."""
     record = folder.read()
     if record is not None and record.serving.alive() is None:
         raise SessionUnreadable(
@@ -373,6 +394,7 @@ def _of_this_host(folder: SessionFolder) -> SessionRecord | None:
 
 
 def _own_roots(record: SessionRecord) -> set[ProcessId]:
+    """Return the session's processes that are no engines: serving and the reaper."""
     roots = {record.serving.id} if record.serving.alive() else set()
     return roots | ({record.warden} if record.warden is not None else set())
 
@@ -417,6 +439,7 @@ async def end_session(folder: SessionFolder, limit_s: float) -> Ended:
 
 
 def client_of(folder: SessionFolder, serving: ServingAt) -> RoleClient:
+    """Return a client for a session's serving role, with the session's own secret."""
     secret = folder.secret() or ""
     return RoleClient("serving", lambda: serving.url or None, secret)
 
@@ -446,6 +469,7 @@ def require_same_gpus(session: SessionFolder) -> None:
 
 
 def _recorded_gpus(session: SessionFolder) -> list[str] | None:
+    """Return what `record_gpus` has stored, or None if that is missing or damaged."""
     try:
         return json.loads((session.path / GPUS_FILE).read_bytes())
     except (FileNotFoundError, NotADirectoryError, ValueError):
@@ -453,5 +477,6 @@ def _recorded_gpus(session: SessionFolder) -> list[str] | None:
 
 
 def _identities() -> list[str]:
-    """UUIDs where they are known, because a scheduler numbers each allocation from 0."""
+    """Name the visible GPUs, by UUID where that is known, because a scheduler numbers each
+    allocation from 0."""
     return [gpu.uuid or gpu.id for gpu in visible_gpus()]

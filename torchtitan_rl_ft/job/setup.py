@@ -1,4 +1,9 @@
-"""Prepares a job's run folder, secret and model, and lists its roles."""
+"""Prepares a job's run folder, secret and model, and lists its roles.
+
+The start checks leave the run as it is, and this module makes the changes that follow them. The
+supervisor calls `prepare` under the folder's lock. A role that is started by hand has no
+supervisor, and calls `join`.
+"""
 
 from __future__ import annotations
 
@@ -48,7 +53,11 @@ UPGRADE_WAIT_S = 60.0
 
 
 def decide_start(resolved: Resolved, *, session_lost: bool = False) -> start_state.JobStart:
-    """Raises ConfigError if the state of the folder or session forbids a start."""
+    """Decide whether the job starts a new run, resumes one, or also takes over its engines.
+
+    With `session_lost`, a recorded session counts as ended. Raises ConfigError if the state of the
+    folder or the session forbids a start.
+    """
     if os.path.exists(resolved.run_folder.rollback):
         problem = f"a rollback of {resolved.run_folder.path} is unfinished: try again"
         raise ConfigError(Transient(problem))
@@ -80,8 +89,11 @@ def model_on_trial(resolved: Resolved) -> Generator[None]:
 
 
 def check_mount(resolved: Resolved) -> list[str]:
-    """Return the warnings. Raises ConfigError if the run folder's mount is unfit, unless the run
-    has begun there on one host."""
+    """Check that the run folder's file system can hold a journal, or be shared by a cluster.
+
+    A run that has begun there on one host must resume, so its problem is returned as a warning.
+    Raises ConfigError for any other job.
+    """
     on_cluster = JobPlan.of(resolved.sections).on_cluster
     problem = (sharing_problem if on_cluster else journal_problem)(resolved.run_folder.path)
     if problem and (on_cluster or not start_state.holds_run(resolved)):
@@ -161,7 +173,8 @@ def join(resolved: Resolved) -> Resolved:
 
 
 def _upgrade_among_roles(folder: RunFolder) -> None:
-    """Roles that are started by hand hold no lock, and may start at the same time."""
+    """Upgrade the run folder under a brief lock. Roles that are started by hand hold none, and may
+    start at the same time."""
     if not is_due(folder):
         return
     with briefly(folder, UPGRADE_WAIT_S):
@@ -169,7 +182,8 @@ def _upgrade_among_roles(folder: RunFolder) -> None:
 
 
 def _leave_former_homes(folder: RunFolder) -> None:
-    """A run that was copied or moved names the weights and the processes of another folder."""
+    """Cut the ties of a copied or moved run, which still names the weights and the processes of
+    another folder."""
     if homes.is_new_copy(folder):
         for name in ("roles", "phases", "leases", "serving", "chaos", "device_claims"):
             shutil.rmtree(folder.path / name, ignore_errors=True)
@@ -197,6 +211,7 @@ def _record(resolved: Resolved, code: Sources | None = None) -> None:
 
 
 def _record_inputs(resolved: Resolved, code: Sources | None = None) -> None:
+    """Keep the job's data and code, and begin the record of a new run's experiments."""
     code = user_code.read(resolved, code)
     if not (start_state.holds_run(resolved) or start_state.StartOptions.of(resolved).debugging):
         experiment.write(resolved.run_folder, [], experiment.Experiment.starting(resolved, code, 0))
@@ -204,7 +219,10 @@ def _record_inputs(resolved: Resolved, code: Sources | None = None) -> None:
 
 
 def _compare_with_record(resolved: Resolved) -> None:
-    """For a role that joins a job which another role has recorded. Raises ConfigError."""
+    """Compare a role that is started by hand with the job that another role has recorded.
+
+    Raises ConfigError if they differ in what is learned, and warns of other differences.
+    """
     recorded, run = resuming.earlier_job(resolved), resolved.run_folder
     if start_state.holds_run(resolved):
         resuming.require_same_model(recorded, resolved)
@@ -296,6 +314,7 @@ def standby_spec(sections: Sections, folder: RunFolder, replica_id: int) -> Role
 
 
 def _spec(plan: JobPlan, roles: RoleSet, number: int, folder: RunFolder) -> RoleSpec:
+    """Build the command and the environment of one role. It reads its keys from the run folder."""
     name, kind, threads = roles.name(number), roles.type.kind, roles.type.threads
     assert kind is not None
     program = plan.replaced_by(roles).type if roles.standby else roles.type

@@ -1,4 +1,8 @@
-"""Decides a job's weight transport before any role is started."""
+"""Decides a job's weight transport before any role is started.
+
+The choice is stored with the job's configuration, so that trainers and serving agree. A kept
+session has already made it, because its weight servers are running or not.
+"""
 
 from __future__ import annotations
 

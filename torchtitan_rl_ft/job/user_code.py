@@ -1,4 +1,9 @@
-"""Reads the user's code for a starting job, and compares it with that of the job before."""
+"""Reads the user's code for a starting job, and compares it with that of the job before.
+
+A job runs the version of each file that it read at its start, also in a role that restarts hours
+later. The copies are in `inputs/job-N`, and `task/plugins/kept_code.py` imports them. An edit thus
+applies from the next job on, and the user is told so.
+"""
 
 from __future__ import annotations
 
@@ -24,8 +29,8 @@ LOOK_EVERY_S = 30.0
 
 
 def plugins(job: Resolved) -> dict[str, list[PluginSpec]]:
-    """The valid specs of each key that names a plug-in. Those of `data.sets` count for the key
-    that they replace."""
+    """Return the valid specs of each key that names a plug-in. Those of `data.sets` count for the
+    key that they replace."""
     named = job.sections.environment_plugins  # these keys also have other forms
     for path, key, table in marked_values(job.values, PLUGIN):
         if key.section != "environment" and not (path == "data.sets" and key.name in CODE_KEYS):
@@ -39,12 +44,12 @@ def plugins(job: Resolved) -> dict[str, list[PluginSpec]]:
 
 
 def specs(job: Resolved, without: Collection[str] = ()) -> list[PluginSpec]:
-    """Those of all keys, `without` some."""
+    """Return the specs of all the job's plug-ins, `without` those of some keys."""
     return [spec for key, found in plugins(job).items() if key not in without for spec in found]
 
 
 def with_libraries(job: Resolved) -> dict[str, list[PluginSpec]]:
-    """`plugins`, and the module that an environment's library imports for it."""
+    """Return `plugins`, and the module that an environment's library imports for it."""
     found = plugins(job)
     for factory in dict.fromkeys(each.factory for each in job.sections.environments.values()):
         library, name = split_library(factory)
@@ -55,7 +60,11 @@ def with_libraries(job: Resolved) -> dict[str, list[PluginSpec]]:
 
 
 def read(job: Resolved, code: Sources | None = None) -> Sources:
-    """All that the job names. Files that `code` has are not read again. Raises OSError."""
+    """Read the sources of all plug-ins that the job names, and the user's files that they import.
+
+    Nothing is run. Files that `code` has are not read again, so a job keeps the version that it saw
+    first. Raises OSError.
+    """
     code = code or kept_code.sources()
     registry = PluginSpec(f"{job.sections.job.module}.config_registry", "", {})
     for found in (*with_libraries(job).values(), [registry]):
@@ -104,8 +113,10 @@ def reporting_edits(inputs: Path | None) -> Generator[None]:
 
 
 def changes(earlier: Path | None, code: Sources) -> list[str]:
-    """The files, objects and settings that differ from a job's inputs. A moved file does not, nor
-    one that the job wrote itself."""
+    """Name the files, objects and settings in `code` that differ from those in a job's inputs.
+
+    A moved file does not count, nor one that the job wrote itself.
+    """
     old = stored(earlier)
     if earlier is None or not old.named:
         return []

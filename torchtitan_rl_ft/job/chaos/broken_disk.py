@@ -29,7 +29,8 @@ def can_build() -> bool:
 
 
 def environment(run: RunFolder, base: Mapping[str, str]) -> dict[str, str]:
-    """`base`, for a process whose disk can be broken. Raises ConfigError."""
+    """Return `base` with the library preloaded, which is compiled on first use. Raises
+    ConfigError."""
     digest = hashlib.sha256(SOURCE.read_bytes()).hexdigest()[:12]
     library = state_home() / f"{SOURCE.stem}-{platform.machine()}-{digest}.so"
     if {" ", ":"} & set(str(library)):
@@ -74,7 +75,8 @@ def why_impossible(run: RunFolder) -> str | None:
 
 @contextlib.contextmanager
 def broken(run: RunFolder, folder: Path, error: str) -> Generator[None]:
-    """`error` is a name such as "EIO". Raises OSError."""
+    """Make the job's calls on `folder` fail inside the block. `error` is a name such as "EIO".
+    Raises OSError."""
     flag = _flag(run)
     flag.unlink(missing_ok=True)
     flag.symlink_to(f"{getattr(errno, error)} {os.getpid()}{folder.resolve()}")

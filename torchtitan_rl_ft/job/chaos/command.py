@@ -57,6 +57,7 @@ class _Printer:
 
 
 def _print_strike(line: Mapping[str, Any]) -> None:
+    """Print the event with which a victim reports that an order has struck it."""
     victim = "{subject} (pid {pid})".format(**line["data"])
     print(f"injected: {line['cause']}: {victim}, in step {line['step']}", flush=True)
 
@@ -151,6 +152,7 @@ def _faults(lines: Sequence[str], resolved: Resolved) -> list[Fault]:
 
 
 def _logs_of_killed_commands(folder: RunFolder) -> list[InjectionLog]:
+    """Find the logs of earlier commands that died before they could lift their faults."""
     logs = []
     for file in folder.path.glob(FILES):
         owner = _OWNER.fullmatch(file.stem)

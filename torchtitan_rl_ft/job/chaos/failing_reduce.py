@@ -58,6 +58,8 @@ def wrap(process_group: Any) -> None:
 
 
 def _take_request(path: Path) -> bool:
+    """Whether this all-reduce must fail. A request for one failure is used up by the rank that
+    renames it."""
     try:
         if path.read_text() == ALL:
             return True

@@ -43,8 +43,7 @@ def _never_ends() -> bool:
 
 
 class Holds:
-    """`disks` maps a process name to the folder that `fill` fills; the default is the run folder.
-    `proxy_host` is an address of this host that all of the job's processes reach."""
+    """Applies and lifts the faults that last, on this host or on a victim's node."""
 
     def __init__(
         self,
@@ -53,6 +52,14 @@ class Holds:
         nodes: NodeCalls | None = None,
         proxy_host: str = HOST,
     ) -> None:
+        """Prepare to hold faults in the job that runs in `folder`.
+
+        Args:
+            disks: Maps a process name to the folder that `fill` fills. The default is the run
+                folder.
+            nodes: Calls functions on the job's other nodes.
+            proxy_host: An address of this host that all of the job's processes reach.
+        """
         self._call, self._proxy_host = (nodes or NodeCalls()).call, proxy_host
         self._folder, self._disks = folder, disks or (lambda name: folder.path)
         self.writable = threading.Event()
@@ -60,7 +67,8 @@ class Holds:
         self.writable.set()
 
     def make(self, fault: Fault, victim: Victim, note: Note) -> AbstractContextManager[Poll]:
-        """Raises NotPossible."""
+        """Return a context manager inside which the fault lasts. Nothing happens before it is
+        entered. Raises NotPossible."""
         match fault.kind:
             case FaultKind.STOP:
                 return self._stopped(victim, note)
@@ -139,6 +147,7 @@ class Holds:
     # The network ------------------------------------------------------------------------
 
     def _black_hole(self, victim: Victim, note: Note) -> AbstractContextManager[Poll]:
+        """Cut a victim off: an engine through its own proxy, and a role through a false address."""
         if victim.name.startswith("engine-"):
             if not engine_wrapper.is_wrapper(victim.id.pid):
                 pid = victim.id.pid
@@ -175,6 +184,7 @@ class Holds:
                 self._restore_address(address.name, proxy.url, address.url)
 
     def _restore_address(self, name: str, proxy_url: str, url: str) -> None:
+        """Register a role's real address again, unless it has restarted and done that itself."""
         now = self._folder.role(name)
         if now is not None and now.url == proxy_url:  # otherwise it has restarted
             self._folder.announce(dataclasses.replace(now, url=url))
@@ -225,6 +235,7 @@ class Holds:
 
     @contextlib.contextmanager
     def _ballast(self, folder: Path, note: Note) -> Iterator[Poll]:
+        """Keep the file system of `folder` full."""
         note(ballast=str(folder / disk.NAME))
         ballast = disk.Ballast(folder)
 

@@ -76,6 +76,7 @@ def _log(folder: RunFolder, order: str, fault: Fault, now: Position) -> None:
 
 @contextlib.contextmanager
 def _throttled(locate: Locate) -> Generator[None]:
+    """Make the block take longer by the factor of a `throttle` fault, if one strikes."""
     faults, began_s = striking(Site.SPEED, locate), time.monotonic()
     yield
     if faults:
@@ -124,6 +125,8 @@ def wrap_trainer(rl_trainer: Any) -> None:
 
 
 def _rank(trainer: Any, batch: int = 0) -> tuple[set[str], Position]:
+    """Return the targets that mean this rank, and its position. Rank 0 also stands for its
+    group."""
     group, rank = f"trainer-{trainer.ft_manager.replica_id}", int(os.environ.get("RANK", "0"))
     targets = {f"{group}.{rank}", *([] if rank else [group, BATCH])}
     return targets, Position(ProcessId.current(), trainer.train_state.step + 1, batch, time.time())
@@ -131,6 +134,7 @@ def _rank(trainer: Any, batch: int = 0) -> tuple[set[str], Position]:
 
 @contextlib.contextmanager
 def _followed_by(owner: Any, method: str, then: Callable[[], None]) -> Generator[None]:
+    """Inside the block, call `then` after each call of a method."""
     call = getattr(owner, method)
 
     def call_both(*args: Any, **kwargs: Any) -> Any:
@@ -146,11 +150,13 @@ def _followed_by(owner: Any, method: str, then: Callable[[], None]) -> Generator
 
 
 def _flip_state(trainer: Any, site: Site) -> None:
+    """Flip a bit in the weights or the optimizer's state, if a fault strikes there."""
     for fault in striking(site, lambda: _rank(trainer)):
         flip(_state(trainer, site), trainer.train_state.step, int(fault.strength))
 
 
 def _state(trainer: Any, site: Site) -> list[Any]:
+    """Return this rank's tensors at a site."""
     if site is not Site.OPTIMIZER:
         return _shards(trainer.loop.attempt.parameters)
     outer = trainer.state.state_dict()["outer"]  # what the groups share in semi-sync
@@ -170,6 +176,7 @@ def _element(tensors: list[Any], index: int) -> Any:
 
 
 def corrupt_gradients(gradients: list[Any], fault: Fault) -> None:
+    """Scale all gradients, or overwrite one element, as the fault says."""
     if fault.effect == "factor":
         for gradient in gradients:
             gradient.mul_(fault.strength)
@@ -178,7 +185,8 @@ def corrupt_gradients(gradients: list[Any], fault: Fault) -> None:
 
 
 def flip(tensors: list[Any], index: int, bit: int) -> None:
-    """Bits are numbered as in float32. In bfloat16, those below 16 mean its lowest."""
+    """Flip one bit of one element. Bits are numbered as in float32. In bfloat16, those below 16
+    mean its lowest."""
     octets = _element(tensors, index).unsqueeze(0).view(sys.modules["torch"].uint8)
     octet, bit = divmod(max(0, bit - 32 + 8 * len(octets)), 8)
     octets[octet] ^= 1 << bit
@@ -211,6 +219,7 @@ def wrap_model_runner(model_runner: Any) -> None:
 
 
 def wrong_logits(logits_BV: Any, fault: Fault) -> Any:
+    """Return the logits shifted along the vocabulary, or with noise."""
     if fault.effect == "shift":
         return logits_BV.roll(int(fault.strength), -1)
     return logits_BV + fault.strength * _noise(logits_BV.shape[-1]).to(logits_BV)
@@ -234,6 +243,7 @@ class _EngineView:
         self._committed = self._sealed = 0
 
     def locate(self) -> tuple[set[str], Position]:
+        """Read the new events, and return this engine's name and its position."""
         for line in self._tail:
             kind, data = line.get("kind"), line.get("data", {})
             name = str(data.get("subject", line.get("name")))

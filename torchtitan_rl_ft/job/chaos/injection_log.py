@@ -60,10 +60,12 @@ class InjectionLog:
         self._write()
 
     def hold(self, key: str, **details: Any) -> None:
+        """Record what is needed to undo a lasting fault."""
         self._content.held[key] = details
         self._write()
 
     def lifted(self, key: str) -> None:
+        """Forget a lasting fault that has been undone."""
         if self._content.held.pop(key, None) is not None:
             self._write()
 

@@ -1,4 +1,10 @@
-"""Follows the events of a run and injects the faults that are due."""
+"""Follows the events of a run and injects the faults that are due.
+
+    events.jsonl -> Schedule: what is due -> Targets: which process -> InjectionLog -> the fault
+
+A kill is over at once. A lasting fault, such as a stopped process, is held by a thread (holds.py).
+A fault inside a computation becomes an order that the victim carries out itself (orders.py).
+"""
 
 from __future__ import annotations
 
@@ -101,6 +107,7 @@ class Injector:
             self._close_orders()
 
     def _read_events(self) -> None:
+        """Pass the new lines of the event log to everything that follows it."""
         started_s = None
         for line in self._tail:
             if line.get("kind") == Kind.RUN and line.get("phase") == "start":
@@ -117,6 +124,8 @@ class Injector:
     # One fault --------------------------------------------------------------------------
 
     def _inject(self, due: Due) -> None:
+        """Inject one fault if its target exists. Otherwise wait for the target, or give the fault
+        up."""
         now = self._clock()
         if now - self._searched_mono_s.get(due.key, -math.inf) < TARGET_POLL_S:
             return
@@ -162,6 +171,7 @@ class Injector:
             ev.emit(self._events, ev.Warn, cause=f"not injected: {due.fault.line}: {e}")
 
     def _skip(self, due: Due, why: str) -> None:
+        """Give a fault up for good, with a warning."""
         with self._writing:
             self._log.add(due.key, missed=why)
         ev.emit(self._events, ev.Warn, cause=f"not injected: {due.fault.line}: {why}")
@@ -177,6 +187,7 @@ class Injector:
     # Faults of a computation ------------------------------------------------------------
 
     def _order(self, due: Due, victim: Victim) -> None:
+        """Leave an order for a fault that the victim applies to its own computation."""
         ask = partial(self._targets.nodes.call, victim.node)
         try:
             wrapped = ask(failing_reduce.is_wrapped, victim.id.pid)
@@ -248,6 +259,7 @@ class Injector:
             self._lifted(log, key, held["name"], key)
 
     def _lifted(self, log: InjectionLog, key: str, name: str, line: str) -> None:
+        """Record the end of a lasting fault, once the disk can be written again."""
         self._holds.writable.wait()
         with self._writing:
             log.lifted(key)

@@ -1,4 +1,8 @@
-"""The faults in a job's `[chaos]` section, and checks that they are possible in that job."""
+"""The faults in a job's `[chaos]` section, and checks that they are possible in that job.
+
+A fault that can never happen would let a test pass without testing anything. So the start checks
+refuse one whose target or step the job does not have.
+"""
 
 from __future__ import annotations
 
@@ -39,7 +43,8 @@ class JobFaults:
 
     @classmethod
     def of(cls, section: ChaosSection) -> JobFaults:
-        """Raises FaultInvalid, TraceInvalid."""
+        """Parse the section's faults, with those of its trace. Raises FaultInvalid,
+        TraceInvalid."""
         faults = [parse(line) for line in section.faults]
         if section.replay:
             faults += [f.fault(section.replay_by) for f in load(Path(section.replay))]
@@ -52,13 +57,15 @@ class JobFaults:
         return Schedule(keyed(self.faults), started_mono_s, random_faults)
 
     def needs_engine_proxies(self) -> bool:
+        """Whether the engines must start behind proxies, because a fault cuts one off."""
         return any(
             f.kind is FaultKind.BLACKHOLE and kind_of(f.target) == "engine"
             for f in self.faults + self.drawn_from
         )
 
     def needs_wrappers(self) -> bool:
-        """An empty plan prepares the job for `torchtitan chaos`."""
+        """Whether roles must start with the wrappers of `site/`. An empty plan gets them too, which
+        prepares the job for `torchtitan chaos`."""
         faults = self.faults + self.drawn_from
         return not faults or any(f.kind is FaultKind.FAIL or f.site for f in faults)
 
@@ -95,6 +102,7 @@ def problems(resolved: Resolved) -> list[str]:
 
 
 def _trace_problems(resolved: Resolved) -> Iterator[str]:
+    """Yield why the trace in `chaos.replay`, or a fault in it, cannot be replayed in this job."""
     section = resolved.sections.chaos
     if not section.replay:
         return
@@ -194,6 +202,7 @@ def _absent(kind: str, target: str, plan: JobPlan) -> str | None:
 
 
 def _no_rank(source: str, plan: JobPlan) -> str | None:
+    """Say why a replica group lacks the rank that a target names, or return None."""
     rank, ranks = source.partition(".")[2], plan.trainers.ranks
     if rank and int(rank) >= ranks:
         return f"each replica group has {ranks} ranks (from rank 0), so there is no {source}"

@@ -46,7 +46,8 @@ class Orders:
         self._open, self._struck = (folder.path / "chaos" / name for name in ("orders", "struck"))
 
     def place(self, fault: Fault, name: str = "") -> str:
-        """Returns the order's name. Under an earlier order's name, it continues that fault."""
+        """Open an order, and return its name. Under an earlier order's name, it continues that
+        fault."""
         name = name or uuid.uuid4().hex
         for folder in (self._struck, self._open):
             folder.mkdir(parents=True, exist_ok=True)
@@ -57,6 +58,7 @@ class Orders:
         self._file(name).unlink(missing_ok=True)
 
     def read(self) -> dict[str, Fault]:
+        """Return the open orders by name."""
         found = {}
         for file in sorted(self._open.glob("[!.]*.json")):
             try:
@@ -66,6 +68,7 @@ class Orders:
         return found
 
     def first_strike(self, name: str) -> Position | None:
+        """Return where an order first struck, or None if it has not yet."""
         try:
             return msgspec.json.decode((self._struck / name).read_bytes(), type=Position)
         except FileNotFoundError:

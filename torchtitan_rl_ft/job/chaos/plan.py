@@ -93,12 +93,16 @@ _STRENGTHS: dict[str, tuple[str, Callable[[float], bool]]] = {
 
 
 class Span(StrEnum):
+    """How long a fault of a computation lasts."""
+
     ONCE = "once"
     PROCESS = "until replaced"
     PART = "permanently"  # also its replacements, for `steps`, `duration_s` or until it is lifted
 
 
 class When(StrEnum):
+    """The kinds of moments."""
+
     STEP = "step"  # after the commit of the step
     IN_STEP = "in step"  # exactly in the computation of the step
     ROLLOUT = "rollout"  # when the batch of the step is being rolled out
@@ -109,6 +113,8 @@ class When(StrEnum):
 
 @dataclass(frozen=True)
 class Moment:
+    """When a fault is due. `when` says which of the other fields apply."""
+
     when: When
     number: int = 0  # of the step
     phase: str = ""
@@ -151,6 +157,7 @@ class Fault:
         return words if self.duration_s is None else f"{words} for {self.duration_s:g} s"
 
     def _computation(self) -> str:
+        """Write what follows the target of `corrupt` or `throttle`."""
         if self.target == BATCH:
             return " with nan"
         strength = "" if self.effect == "nan" else f" {self.strength:.12g}"
@@ -190,6 +197,7 @@ class _Parser:
         self._words = spaced.split()
 
     def fault(self, *, moment: Literal["required", "optional", "forbidden"]) -> Fault:
+        """Parse the whole line. `moment` says whether it must, may or must not have one."""
         fault = self._action()
         if moment == "forbidden" and self._words:
             raise self._error(f"expected no moment, found {' '.join(self._words)!r}")
@@ -222,6 +230,7 @@ class _Parser:
         return self._one_of(DISK_ERRORS, "an error of a disk")
 
     def _computation(self, kind: FaultKind) -> Fault:
+        """Parse the rest of a `corrupt` or `throttle` action."""
         corrupt = kind is FaultKind.CORRUPT
         example = "corrupt trainer-1 gradient with nan" if corrupt else "throttle engine-1 4 x"
         moment = " in step 2" if self._example == EXAMPLE else ""
@@ -258,6 +267,7 @@ class _Parser:
         return float(word)
 
     def _with_span(self, fault: Fault) -> Fault:
+        """Add the SPAN that follows, if any."""
         if self._words[:1] in ([], ["at"], ["after"], ["in"]):
             return fault
         word = self._one_of(["once", "until", "permanently", "for"], "a span")
@@ -273,6 +283,7 @@ class _Parser:
         return replace(fault, span=Span.PART, steps=steps)
 
     def _target(self, kind: FaultKind) -> str:
+        """Parse a TARGET, and refuse one that this kind of fault cannot hit."""
         word = self._next("a target")
         if word == "source":
             return self._source(kind)
@@ -378,6 +389,7 @@ class _Parser:
         return self._words.pop(0)
 
     def _take(self, word: str) -> None:
+        """Consume a word that the syntax requires."""
         found = self._next(repr(word))
         if found != word:
             raise self._error(f"expected {word!r}, found {found!r}{near_miss(found, [word])}")

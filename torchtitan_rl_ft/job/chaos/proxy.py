@@ -72,11 +72,13 @@ class TcpProxy:
             writer.close()
 
     async def _pass(self) -> None:
+        """Wait while the proxy is a black hole."""
         if not self._open.is_set():
             self._on_held()
             await self._open.wait()
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        """Connect one client to the upstream, and copy both directions until they end."""
         await self._pass()
         try:
             up_reader, up_writer = await asyncio.open_connection(*self._upstream)

@@ -106,6 +106,7 @@ def made_ready(resolved: Resolved) -> Resolved:
 
 
 def _behind_proxies(resolved: Resolved) -> Resolved:
+    """Return the job with an interpreter for its engines that starts each behind a proxy."""
     path = resolved.run_folder.path / "chaos" / "engine_python"
     python = resolved.sections.rollout.engine_python
     if python == str(path):  # set by an earlier start of this run

@@ -60,7 +60,10 @@ def drawn(actions: Sequence[Fault], mtbf_s: float, seed: int) -> Iterator[Planne
 
 
 class Schedule:
-    """Only events since the run last started or resumed make a fault due."""
+    """Follows a run's events, and says which faults of a plan are due.
+
+    Only events since the run last started or resumed make a fault due.
+    """
 
     def __init__(
         self,
@@ -135,6 +138,7 @@ class Schedule:
         return found
 
     def _draw(self, now_mono_s: float) -> None:
+        """Add the random faults whose time has come to the plan."""
         training_s = self._clock.training_s(now_mono_s)
         if training_s is None:
             return
@@ -143,6 +147,7 @@ class Schedule:
             self._next_drawn = next(self._drawn, None)
 
     def _moment_mono_s(self, planned: Planned) -> float | None:
+        """Return the time at which a fault is due, or None if that is not known yet."""
         moment = planned.fault.moment
         if moment.when is When.AFTER:
             return self._started_mono_s + moment.after_s
@@ -154,6 +159,7 @@ class Schedule:
         return triggered + moment.plus_s if triggered is not None else None
 
     def _triggers(self, moment: Moment, line: Mapping[str, Any]) -> bool:
+        """Whether an event is the one that a moment waits for."""
         kind = line.get("kind")
         if moment.when is When.STEP:
             return kind == Kind.COMMIT and int(line.get("step") or 0) >= moment.number

@@ -20,6 +20,8 @@ class _Strike:
 
 
 class Strikes:
+    """Follows each order that has struck, to tell when its span has passed."""
+
     def __init__(self) -> None:
         self._by_order: dict[str, _Strike] = {}
 
@@ -27,6 +29,7 @@ class Strikes:
         return order in self._by_order
 
     def see(self, line: Mapping[str, Any]) -> None:
+        """Take the next line of events.jsonl."""
         kind, data = line.get("kind"), line.get("data", {})
         part = str(data.get("subject", line.get("name"))).partition(".")[0]
         if kind == Kind.CHAOS and data.get("order"):

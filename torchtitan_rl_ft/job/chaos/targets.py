@@ -41,8 +41,11 @@ class Victim:
 
 
 class Targets:
-    """`names` lists the job's numbered processes, such as engine-0, for `any engine`. A kind that
-    it leaves out is drawn from the processes that were seen."""
+    """Finds the process that a target such as "engine-1" or "any trainer" means now.
+
+    `names` lists the job's numbered processes, for the targets with "any". A kind that it leaves
+    out is drawn from the processes that were seen.
+    """
 
     def __init__(
         self,
@@ -92,6 +95,7 @@ class Targets:
         return next((victim for victim in found if victim is not None), None)
 
     def _named(self, name: str) -> Victim | None:
+        """Find the living process with this name, or the named part of an engine."""
         base, _, part = name.partition(".")
         if base.startswith("engine-"):
             found, listed = self._engine(base)
@@ -127,7 +131,8 @@ class Targets:
         return {server["name"]: server for server in (self._status() or {}).get("relays", [])}
 
     def _engine(self, name: str) -> tuple[Located | None, str | None]:
-        """Ask serving first: it also knows the engines that it kept from earlier jobs."""
+        """Find an engine, and its state in serving's status. Serving is asked first, because it
+        also knows the engines that it kept from earlier jobs."""
         for engine in (self._status() or {}).get("engines", []):
             named = engine.get("name", f"engine-{engine['slot']}") == name
             found = self._living(_located(engine)) if named else None
@@ -136,6 +141,7 @@ class Targets:
         return self._living(self._spawned.get(name)), None
 
     def _role(self, name: str) -> Located | None:
+        """Find a role by its spawn event, or else by serving's status or its registered address."""
         found = self._living(self._spawned.get(name))
         address = self._folder.role(name)
         if found is None and name.startswith("relay-"):  # it may be kept from an earlier job
@@ -148,6 +154,7 @@ class Targets:
         return found if found and self._ask(found[0], ProcessId.alive, found[1]) else None
 
     def _ask[T](self, node: str, function: Callable[..., T], *args: Any) -> T | None:
+        """Call a function on a node. Returns None if the node is lost."""
         try:
             return self.nodes.call(node, function, *args)
         except PlaceLost:
@@ -166,6 +173,7 @@ def titled_below(root: ProcessId, title: str) -> ProcessId | None:
 
 
 def titled(processes: Iterable[ProcessId], title: str) -> ProcessId | None:
+    """Return the process with the lowest pid among those whose title starts so."""
     for found in sorted(processes, key=lambda p: p.pid):
         if process.command_line(found.pid).startswith(title):
             return found

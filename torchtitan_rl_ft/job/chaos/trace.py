@@ -28,6 +28,8 @@ class TraceInvalid(ValueError):
 
 
 class Recorded(msgspec.Struct, frozen=True):
+    """One injected fault, with its moment on each of the clocks that a replay may follow."""
+
     action: str = msgspec.field(name="deed")  # names the process that was hit, never "any ..."
     after_s: float | None  # training time; None before the first commit
     start_s: float  # since the start of the run segment
@@ -74,7 +76,7 @@ def record(lines: Iterable[Mapping[str, Any]]) -> list[Recorded]:
 
 
 def save(path: Path, run: str, faults: Iterable[Recorded]) -> None:
-    """Raises OSError."""
+    """Write the faults of the run named `run` as a trace. Raises OSError."""
     trace = {"format": FORMAT, "run": run, "faults": msgspec.to_builtins(list(faults))}
     path.write_text(json.dumps(trace, indent=1) + "\n")
 
@@ -104,6 +106,7 @@ def load(path: Path) -> list[Recorded]:
 
 
 def _read(trace: Mapping[str, Any]) -> list[Recorded]:
+    """Check the format of a trace and the syntax of all its faults, and return them."""
     if trace.get("format") != FORMAT:
         raise ValueError(f"its format is {trace.get('format')!r}, expected {FORMAT!r}")
     found = msgspec.convert(trace["faults"], list[Recorded])

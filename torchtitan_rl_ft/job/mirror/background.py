@@ -1,4 +1,8 @@
-"""Uploads in a thread of the supervisor. Nothing but the job's exit ever waits for it."""
+"""Uploads in a thread of the supervisor. Nothing but the job's exit ever waits for it.
+
+If checkpoints come faster than they can be sent, the mirror skips some and gets the newest. A
+failed upload is tried again after a delay that doubles, up to `MAX_RETRY_S`.
+"""
 
 from __future__ import annotations
 
@@ -38,6 +42,12 @@ Wait = Callable[[Callable[[], bool], float], Awaitable[None]]
 
 
 class BackgroundMirror:
+    """Uploads each new checkpoint while the job trains, and the rest of the run at its end.
+
+    The thread starts with the object. A failed upload is reported as an event and tried again, and
+    never stops training.
+    """
+
     def __init__(self, job: Resolved, events: EventSink, secret: str) -> None:
         self._job, self._events, self._redact = job, events, Redactor(secret)
         self._uploader = Uploader(job, self._redact)
@@ -90,6 +100,8 @@ class BackgroundMirror:
             return time.monotonic() - (began_s if is_total else progress.advanced_s) >= limit_s
 
         def done() -> bool:
+            """Whether the wait is over. This also touches the sign by which others see that the
+            upload advances."""
             nonlocal shown_s
             if progress.advanced_s >= shown_s + POLL_S:
                 shown_s = progress.advanced_s
@@ -109,6 +121,8 @@ class BackgroundMirror:
         return f"it has not advanced for {limit_s:g} s"
 
     def _run(self) -> None:
+        """The thread's loop. It uploads when a checkpoint is new, when the job ends, or when a
+        retry is due."""
         seen, tried, due_s, retry_s = set(), None, 0.0, 0.0
         with self._uploader.claim.kept():
             while not self._closed:
@@ -133,13 +147,18 @@ class BackgroundMirror:
             self._uploader.store.abort_large()
 
     def _saved(self) -> set[Path]:
+        """Return the folders of the run's complete checkpoints."""
         with contextlib.suppress(OSError):  # the job pauses for that
             folder = self._job.run_folder.path / self._job.get(CHECKPOINTS)
             return {marker.parent for marker in folder.glob(f"step-*/{MARKER}")}
         return set()
 
     def _update(self, ending: Ending | None, saved: set[Path]) -> bool:
-        """Raises Interrupted when the job ends, or when a newer checkpoint should go first."""
+        """Try one upload, report its result, and return whether it worked.
+
+        `saved` are the checkpoints that existed at its start. Raises Interrupted when the job ends,
+        or when a newer checkpoint should go first.
+        """
         began_s = time.monotonic()
         if self._ending is None:  # only the last upload's counts are needed
             self._uploader.store.progress.restart()
@@ -175,7 +194,8 @@ class BackgroundMirror:
         return True
 
     def _emit(self, phase: str, cause: str | None, seconds: float | None = None) -> None:
-        """A state that lasts has one event for each checkpoint."""
+        """Log the mirror's state and its lag. A state that lasts has one event for each
+        checkpoint."""
         held = self._uploader.held
         with contextlib.suppress(OSError):
             names = (folder.name.split("-")[1] for folder in self._saved())

@@ -20,7 +20,10 @@ Block = tuple[str, bytes]
 
 
 class Blocks:
-    """Methods raise OSError."""
+    """The blocks of one mirror. A block is named by its hash, so each content is sent once.
+
+    Methods raise OSError.
+    """
 
     def __init__(self, store: Store) -> None:
         self._store = store
@@ -32,10 +35,12 @@ class Blocks:
         self.sent_bytes = 0
 
     def refresh(self) -> None:
+        """List the blocks in the store again."""
         listed = self._store.sizes(BLOCKS).items()
         self.stored = {f"{BLOCKS}/{name}": n for name, n in listed if BLOCK_NAME.fullmatch(name)}
 
     def has(self, entries: Iterable[Entry]) -> bool:
+        """Whether the last listing has every block of these files, at its full length."""
         spans = (span for entry in entries if not entry.whole for span in entry.spans())
         return all(self.stored.get(block_name(block)) == length for block, _, length in spans)
 
@@ -59,7 +64,7 @@ class Blocks:
                     break
 
     def describe(self, source: Source) -> Entry:
-        """Sends nothing."""
+        """Return a file's size and the hashes of its blocks, without sending anything."""
         entry = self._entry(source)
         if entry is None:
             entry = Entry(0, [])
@@ -68,6 +73,11 @@ class Blocks:
         return entry
 
     def send(self, sources: dict[str, Source]) -> dict[str, Entry]:
+        """Send the blocks of these files that the store lacks, and return their entries for a
+        manifest.
+
+        The store is then listed again, to see that it has kept them.
+        """
         entries, unread = {}, []
         for name, source in sources.items():
             entry = self._entry(source)
@@ -93,12 +103,17 @@ class Blocks:
         return {name: e for name, e in entries.items() if e.size or not sources[name].optional}
 
     def _entry(self, source: Source) -> Entry | None:
+        """Return a file's entry from an earlier read, if the file has not changed since."""
         identity, entry = self._known.get(source.path, (None, None))
         # The journal's copy is new each time, but a coarse clock may not show that.
         return entry if identity == source.identity and source.path.suffix != ".sqlite" else None
 
     def _read(self, source: Source, entry: Entry) -> Iterator[Block]:
-        """Fills `entry`. A file that the disk has damaged must not replace a good upload."""
+        """Yield a file's blocks, and fill `entry` on the way.
+
+        A file that the disk has damaged must not replace a good upload. So this raises MirrorError
+        if it differs from the hash that the run has recorded.
+        """
         sha256 = hashlib.sha256()
         for data in source.blocks():
             if source.sha256:
@@ -115,6 +130,7 @@ class Blocks:
 
 
 def _interleaved(files: Iterator[Iterator[Block]]) -> Iterator[Block]:
+    """Yield the blocks of all files, while threads read the next block of `READERS` files ahead."""
     reading = deque((f, started(partial(next, f, None))) for f in itertools.islice(files, READERS))
     while reading:
         file, future = reading.popleft()

@@ -44,6 +44,8 @@ _VERBATIM = ("model", "frozen_models/", "journal/", "weights/")
 
 @dataclass
 class Source:
+    """One file to upload, as it was when it was captured."""
+
     path: Path
     file: BinaryIO | None
     """None for those of which a long run has too many to hold open."""
@@ -58,10 +60,15 @@ class Source:
 
     @property
     def identity(self) -> tuple[object, ...]:
+        """Changes whenever the file is replaced or written."""
         return self.path, self.stat.st_ino, self.stat.st_size, self.stat.st_ctime_ns
 
     def blocks(self) -> Iterator[bytes]:
-        """Yields nothing for an `optional` file that is gone."""
+        """Yield the file's content in blocks, without error texts and secrets if it has a
+        `redactor`.
+
+        An `optional` file that is gone yields nothing.
+        """
         with contextlib.ExitStack() as stack:
             try:
                 file = self.file or stack.enter_context(open(self.path, "rb"))
@@ -87,7 +94,8 @@ class Source:
                 yield waiting
 
     def _lines(self, file: BinaryIO) -> Iterator[bytes]:
-        """A log ends with the last line that was whole when it was measured."""
+        """Yield the file in pieces of whole lines. A log ends with the last line that was whole
+        when it was measured."""
         grows = ".jsonl" in self.path.suffixes
         while text := file.read(TEXT_BYTES) + file.readline():
             over = file.tell() - self.stat.st_size
@@ -99,6 +107,8 @@ class Source:
 
 @dataclass(frozen=True)
 class Capture:
+    """The files of one upload, and the checkpoint and batches that they lead to."""
+
     target: Target
     sources: dict[str, Source]
     exports: dict[str, tuple[int, dict[str, Source]]]
@@ -113,8 +123,11 @@ def position(job: Resolved, damaged: Collection[str] = ()) -> tuple[str, Target 
 
 @contextlib.contextmanager
 def captured(job: Resolved, redactor: Redactor, damaged: Collection[str]) -> Generator[Capture]:
-    """`damaged` are checkpoints to skip. Raises JournalError and OSError; FileNotFoundError if a
-    file went before it was opened."""
+    """Hold the files of a running job open as one consistent state, until the block ends.
+
+    `damaged` are checkpoints to skip. Raises JournalError and OSError; FileNotFoundError if a file
+    went before it was opened.
+    """
     run, sources = job.run_folder, dict[str, Source]()
     with contextlib.ExitStack() as stack:
 
@@ -168,7 +181,8 @@ def captured(job: Resolved, redactor: Redactor, damaged: Collection[str]) -> Gen
 
 @contextlib.contextmanager
 def held_open(checkpoint: Path) -> Generator[dict[str, Source]]:
-    """The files of a checkpoint. Raises OSError."""
+    """Open the files of a checkpoint, each with the hash that its marker records. Raises
+    OSError."""
     with checkpoints.reading(checkpoint), contextlib.ExitStack() as stack:
         folder = f"{CHECKPOINTS}/{checkpoint.name}"
         sources = _open_all(checkpoint, folder, stack)
@@ -178,7 +192,8 @@ def held_open(checkpoint: Path) -> Generator[dict[str, Source]]:
 
 
 def _responses(run: RunFolder, tip: int, redactor: Redactor) -> dict[str, Source]:
-    """Those of the steps that the journal's copy has. A long run removes some after each step."""
+    """Return the response files of the steps that the journal's copy has. They are optional,
+    because a long run removes some after each step."""
     steps = (step_file(run, step) for step in kept_steps(run) if step <= tip)
     found = {}
     for path in (*steps, dropped_file(run)):
@@ -189,6 +204,8 @@ def _responses(run: RunFolder, tip: int, redactor: Redactor) -> dict[str, Source
 
 
 def _open_all(folder: Path, name: str, stack: contextlib.ExitStack) -> dict[str, Source]:
+    """Open a folder's files, by their names below `name`. Raises FileNotFoundError if the job
+    replaces the folder meanwhile."""
     paths = filter(Path.is_file, glob(folder, "**/*"))
     opened = {path: stack.enter_context(path.open("rb")) for path in paths}
     if not all(files.is_at(file.fileno(), path) for path, file in opened.items()):
@@ -200,7 +217,8 @@ def _open_all(folder: Path, name: str, stack: contextlib.ExitStack) -> dict[str,
 
 
 def _is_made_again(job: Resolved, path: Path) -> bool:
-    """The next job downloads the recorded commit of the initial model, and converts it again."""
+    """Whether a file needs no upload, because the next job downloads the recorded commit of the
+    initial model, and converts it again."""
     if job.sections.data.chat_template and path.is_relative_to(converted_folder(job)):
         return True  # it links to the model's weights
     model = job.run_folder.model

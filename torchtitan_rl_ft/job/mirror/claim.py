@@ -47,7 +47,8 @@ class Writer(msgspec.Struct):
 
     @classmethod
     def of(cls, store: Store) -> Writer | None:
-        """None if there is no claim, or if its process was on this host and is gone."""
+        """Read a mirror's claim. Returns None if there is none, or if its process was on this host
+        and is gone."""
         data = store.read(WRITER)
         if data is None:
             return None
@@ -65,13 +66,15 @@ class Writer(msgspec.Struct):
 
     @property
     def is_here(self) -> bool:
+        """Whether the writer's pid means the same in this process."""
         return (self.host, self.pid_space) == (socket.gethostname(), _pid_space())
 
     def has_ended(self, held: Manifest | None) -> bool:
+        """Whether the upload `held` is the last one of this writer."""
         return bool(held and held.ending and held.writer == self.job)
 
     def renews(self, store: Store) -> bool:
-        """Watch the claim for up to `WATCH_S`."""
+        """Whether the writer is still running. This watches its claim for up to `WATCH_S`."""
         if self.process is None:
             return False
         text = f"waiting up to {WATCH_S:g} s to see whether the job in {self} is still running"
@@ -85,12 +88,21 @@ class Writer(msgspec.Struct):
 
 
 def _pid_space() -> str:
+    """Identify this boot and pid namespace. Containers may share a host name."""
     boot_id = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
     return f"{boot_id} {os.readlink('/proc/self/ns/pid')}"
 
 
 class Claim:
-    """One job's side. Methods raise MirrorError."""
+    """One job's claim to be the only writer of a mirror. Methods raise MirrorError.
+
+    A store has no locks. So the job writes its claim, and calls `require` before each change that
+    could harm another job's upload.
+
+    Attributes:
+        job: The random id under which this job writes.
+        wanted: Whether `kept` renews the claim, or gives it up.
+    """
 
     def __init__(self, store: Store, folder: Path, identity: Identity | None) -> None:
         """A command that does not train has no `identity`."""
@@ -110,8 +122,12 @@ class Claim:
             self._write()
 
     def take(self, held: Manifest | None, make_room: Callable[[], None]) -> None:
-        """A job displaces only the writer that it has found at its start, so two jobs do not take
-        turns. That writer must be the same experiment, or have ended."""
+        """Become the writer. `held` is the newest upload, and `make_room` frees space in a full
+        store.
+
+        A job displaces only the writer that it has found at its start, so two jobs do not take
+        turns. That writer must be the same experiment, or have ended.
+        """
         other = self._other()
         if other:
             differs = self._identity and self._identity.differences(other.experiment)
@@ -125,6 +141,7 @@ class Claim:
             self._write()
 
     def require(self) -> None:
+        """Raise unless the claim in the store is still this job's."""
         writer = Writer.of(self._store)
         if writer is None:
             raise MirrorError(f"another job has used the mirror {self._store.url} meanwhile")
@@ -132,6 +149,8 @@ class Claim:
             raise self._refusal(writer)
 
     def release(self) -> None:
+        """Remove the claim if it is this job's, so that the next job need not wait for it to
+        expire."""
         writer = Writer.of(self._store) if self._me.renewals else None
         if writer and writer.job == self.job:
             self._store.remove([WRITER])
@@ -163,7 +182,10 @@ class Claim:
         self._store.write(WRITER, msgspec.json.encode(self._me))
 
     def _other(self) -> Writer | None:
-        """Another job whose claim has not expired."""
+        """Return another job whose claim has not expired.
+
+        A claim expires when this job has seen it unchanged for `EXPIRY_S`.
+        """
         writer = Writer.of(self._store)
         if self._predecessor is None:
             self._predecessor = writer.job if writer else self.job
@@ -174,6 +196,8 @@ class Claim:
         return None if writer is None or writer.job == self.job or expired else writer
 
     def _refusal(self, other: Writer) -> MirrorError:
+        """Return the error for another writer. It is final only if that job is known to be
+        running."""
         verb = "writes to" if other.job == self._predecessor else "has taken over"
         text = f"another job {verb} the mirror {self._store.url} ({other})"
         renews = other == self._seen and self._seen_to_renew

@@ -98,6 +98,8 @@ def newest_whole(store: Store, download: Callable[[Manifest], None]) -> None:
 
 
 def _try_each(store: Store, download: Callable[[Manifest], None]) -> None:
+    """Go through the uploads once, and fall back to an older one if a part is lost. Raises Changed
+    if a job writes meanwhile."""
     found, older = Manifests(store), {}
     if not found.intact:
         raise ConfigError(
@@ -117,7 +119,7 @@ def _try_each(store: Store, download: Callable[[Manifest], None]) -> None:
 
 
 def fetch_checkpoint(store: Store, checkpoint: lasting.Checkpoint, folder: Path) -> None:
-    """Add it to the checkpoints in `folder`. Raises OSError."""
+    """Download a lasting checkpoint, and add it to those in `folder`. Raises OSError."""
     _announce(store, checkpoint.step, checkpoint.files.values())
     for lost in _fetch(store, checkpoint.files, (folder / SCRATCH).joinpath):
         raise lost
@@ -132,11 +134,16 @@ def fetch_checkpoint(store: Store, checkpoint: lasting.Checkpoint, folder: Path)
 
 
 def staging_folder(run: RunFolder) -> RunFolder:
+    """Return where a download is assembled before it takes the run's place."""
     return RunFolder(run.path / SCRATCH / "download")
 
 
 class Download:
-    """For the holder of the run folder's lock. Methods raise JournalError and OSError."""
+    """Downloads one upload into a run folder, whose lock the caller holds.
+
+    The files are fetched into a staging folder, adapted there, and only then moved into place.
+    Methods raise JournalError and OSError.
+    """
 
     def __init__(
         self, store: Store, held: Manifest, job: Resolved, back: lasting.Checkpoint | None = None
@@ -152,7 +159,8 @@ class Download:
     def without_job(
         cls, store: Store, held: Manifest, run: RunFolder, back: lasting.Checkpoint | None
     ) -> Download:
-        """Use the configuration of the run's last job. Also raises ConfigError."""
+        """Prepare `torchtitan download`, which has no job and takes the configuration of the run's
+        last one. Also raises ConfigError."""
         new, name = staging_folder(run), run.resolved_config.name
         for lost in _fetch(store, {name: held.files[name]}, new.path.joinpath):
             raise lost
@@ -163,7 +171,8 @@ class Download:
         return cls(store, held, self_contained(job), back)
 
     def run(self, *, lasts: bool = False) -> None:
-        """If the checkpoint `lasts`, the run can return to it later."""
+        """Fetch, adapt and install the run. If the checkpoint `lasts`, the run can return to it
+        later."""
         entries = self._held.files
         back = self._back
         if back:
@@ -180,6 +189,8 @@ class Download:
             say(f"this job changes the run, so the checkpoint of step {self._held.step} stays")
 
     def _fetch(self, entries: dict[str, Entry]) -> None:
+        """Get the files into the staging folder. A lost result costs a warning, and any other loss
+        raises Lost."""
         self._keep_only(entries)
         losses = _fetch(self._store, entries, self._path)
         if losses:
@@ -195,6 +206,8 @@ class Download:
         self._keep_only(entries)
 
     def _keep_only(self, names: Iterable[str]) -> None:
+        """Remove all other staged files, such as those that a killed download of another upload has
+        left."""
         wanted = {each for path in map(self._path, names) for each in (path, *path.parents)}
         present = [*glob(self._new.path, "**/*"), *glob(self._new_checkpoints, "**/*")]
         for path in sorted(set(present) - wanted, reverse=True):
@@ -204,6 +217,7 @@ class Download:
                 path.unlink()
 
     def _path(self, name: str) -> Path:
+        """Return where a file of the manifest is staged."""
         first, _, rest = name.partition("/")
         return self._new_checkpoints / rest if first == CHECKPOINTS else self._new.path / name
 
@@ -255,6 +269,7 @@ class Download:
         return [path for path in hidden if Change(path) not in changes]
 
     def _install(self) -> None:
+        """Move the staged files into the run folder. The journal comes last, and makes it a run."""
         run, new = self._run, self._new
         session = applying.kept_session(self._job)
         if session:
@@ -278,7 +293,8 @@ class Download:
             shutil.rmtree(folder / SCRATCH, ignore_errors=True)
 
     def _set_aside(self, in_the_way: list[Path]) -> None:
-        """An outdated folder may have the only copy of something, so nothing is deleted."""
+        """Move the folder's outdated run into `replaced-N`. It may have the only copy of something,
+        so nothing is deleted."""
         run = self._run
         outdated = [
             *(run.journal, *in_the_way, *logs_of(run), run.plugins),

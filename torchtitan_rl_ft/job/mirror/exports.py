@@ -12,19 +12,26 @@ _OF_COMPLETE_RUN = ("export-step-", "export_adapter-step-")
 
 
 def top(name: str) -> str:
+    """Return the first folder of a name in the mirror."""
     return name.partition("/")[0]
 
 
 def step_of(whole: str) -> int:
+    """Return the step in a name such as "export-step-20-HASH/FILE"."""
     return int(top(whole).split("-")[-2])
 
 
 def wholes(entries: Iterable[Entry]) -> set[str]:
+    """Return the mirror's names of those files that it has in one piece."""
     return {entry.whole for entry in entries if entry.whole}
 
 
 def inherit(manifest: Manifest, held: Manifest) -> None:
-    """List the exports of `held` until their successors have arrived."""
+    """Make a new manifest list the exports of the previous one, `held`, until their successors have
+    arrived.
+
+    Those that a rollback has undone are left out.
+    """
     rollbacks = manifest.rollbacks[len(held.rollbacks) :]
     listed = wholes(held.files.values())
     finals = {top(n) for n in listed if held.is_complete or n.startswith(_OF_COMPLETE_RUN)}
@@ -36,6 +43,8 @@ def inherit(manifest: Manifest, held: Manifest) -> None:
 
 
 def _undone(whole: str, rollbacks: list[Rollback]) -> bool:
+    """Whether one of these rollbacks went back before the export's step, and may take the export
+    with it."""
     return any(r.to_step is not None and r.to_step < step_of(whole) for r in rollbacks)
 
 
@@ -54,5 +63,7 @@ def placed(export: str, step: int, files: dict[str, Entry], held: Manifest) -> d
 
 
 def unused(held: Manifest, coming: Iterable[str] = ()) -> set[str]:
+    """Return the files of the exports that are neither current, final, nor `coming`, and can be
+    removed."""
     folders = set(map(top, (*held.finals, *wholes(held.files.values()), *coming)))
     return {name for name in held.exported if top(name) not in folders}

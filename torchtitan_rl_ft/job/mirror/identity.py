@@ -12,10 +12,11 @@ from torchtitan_rl_ft.task.plugins.sources import Sources
 
 
 class Identity:
-    """A running job passes its `inputs`, because the user may have edited its files since. Raises
-    OSError."""
+    """A job's experiment, in the form that a mirror can compare."""
 
     def __init__(self, job: Resolved, inputs: Path | None = None) -> None:
+        """A running job passes its `inputs`, because the user may have edited its files since.
+        Raises OSError."""
         self._job, self._code = job, Sources(files=user_code.stored(inputs).files)
         for specs in user_code.with_libraries(job).values():
             for spec in specs:
@@ -23,7 +24,8 @@ class Identity:
         self.experiment = Experiment.starting(job, self._code, after_step=0)
 
     def changes(self, other: Experiment | None) -> list[Change]:
-        """A claim may lack an experiment."""
+        """Return all differences from another experiment. There are none if it is unknown, as it
+        may be in a claim."""
         if other is None:
             return []
         own = self.experiment

@@ -19,6 +19,8 @@ _NAME = re.compile(r"lasting-step-\d+-[0-9a-f]{32}\.json")
 
 
 class Checkpoint(msgspec.Struct):
+    """The content of `lasting-step-N-HASH.json`."""
+
     run: str
     step: int
     history_id: str
@@ -29,6 +31,7 @@ class Checkpoint(msgspec.Struct):
 
     @classmethod
     def of(cls, held: Manifest) -> Checkpoint:
+        """Take the checkpoint's files from an upload. Their blocks need not be sent again."""
         files = {n: e for n, e in held.files.items() if n.startswith(f"{CHECKPOINTS}/")}
         return cls(held.run, held.step, held.history_id, files)
 
@@ -38,7 +41,7 @@ class Checkpoint(msgspec.Struct):
 
 
 class Lasting:
-    """Those in a store. Methods raise MirrorError."""
+    """The lasting checkpoints in a store. Methods raise MirrorError."""
 
     def __init__(self, store: Store) -> None:
         self._store = store
@@ -46,6 +49,7 @@ class Lasting:
         """By the manifest's name. One that is damaged counts as removed."""
 
     def refresh(self) -> None:
+        """Bring `found` up to date. A manifest never changes, so only new ones are read."""
         names = set(filter(_NAME.fullmatch, self._store.sizes()))
         self.found = {name: each for name, each in self.found.items() if name in names}
         new = sorted(names - self.found.keys())
@@ -55,6 +59,7 @@ class Lasting:
                     self.found[name] = msgspec.json.decode(data, type=Checkpoint)
 
     def add(self, checkpoint: Checkpoint) -> None:
+        """Keep a checkpoint whose blocks the store already has."""
         data = msgspec.json.encode(checkpoint)
         name = f"lasting-step-{checkpoint.step}-{digest(data)}.json"
         self._store.write(name, data)

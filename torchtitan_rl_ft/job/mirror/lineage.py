@@ -1,4 +1,9 @@
-"""Whether a mirror belongs to a run folder, and which of the two is further on."""
+"""Whether a mirror belongs to a run folder, and which of the two is further on.
+
+A step alone cannot say which is further on, because a rollback makes a run go back on purpose. So
+both sides list the run's rollbacks. The side that has more of them wins, and steps decide only if
+the lists are equal. If neither list continues the other, the user must choose.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +25,8 @@ FILE = "mirror.json"
 
 
 class Lineage(msgspec.Struct):
-    """The content of `mirror.json`. Methods raise OSError."""
+    """The content of `mirror.json`, which ties a run folder to its mirror. Methods raise
+    OSError."""
 
     run: str
     """Unlike the journal's id, a copy of the run does not inherit this one."""
@@ -31,7 +37,8 @@ class Lineage(msgspec.Struct):
 
     @classmethod
     def of(cls, folder: RunFolder) -> Lineage | None:
-        """None if the run has never had a mirror, or is a copy of a run that still exists."""
+        """Read a folder's lineage. Returns None if the run has never had a mirror, or is a copy of
+        a run that still exists."""
         own = cls._read(folder.path)
         if own is None:
             return None
@@ -65,7 +72,8 @@ class Lineage(msgspec.Struct):
 
 
 def note_rollback(folder: RunFolder, rollback: Rollback) -> None:
-    """Can be repeated."""
+    """Record a rollback, so that the next start does not download the steps that it has discarded.
+    This can be repeated."""
     own = Lineage.of(folder)
     if own and rollback not in own.rollbacks:
         own.rollbacks.append(rollback)
@@ -91,6 +99,7 @@ def is_ahead(
         raise another_run(url, held, folder)
 
     def has_passed(step: int) -> bool:
+        """Whether the mirror is beyond `step`, on a history that this folder has not discarded."""
         version = held.step, held.history_id
         return held.step > step and version not in superseded_versions(folder.journal)
 

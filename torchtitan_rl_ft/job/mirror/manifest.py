@@ -36,6 +36,8 @@ digest = xxh3_128_hexdigest
 
 
 class Entry(msgspec.Struct, omit_defaults=True):
+    """One file of an upload."""
+
     size: Annotated[int, msgspec.Meta(ge=0)]
     blocks: list[Annotated[str, msgspec.Meta(pattern=r"^[0-9a-f]{32}\Z")]]
     whole: str = ""
@@ -48,6 +50,8 @@ class Entry(msgspec.Struct, omit_defaults=True):
 
 
 class Rollback(msgspec.Struct):
+    """One rollback of the run. The folder and the mirror compare their lists of them."""
+
     wall_s: float
     from_step: int
     to_step: int | None = None
@@ -55,11 +59,15 @@ class Rollback(msgspec.Struct):
 
 
 class Ending(msgspec.Struct):
+    """How a job has ended, for the last event of a run that is downloaded."""
+
     cause: str
     exit_code: int
 
 
 class Manifest(msgspec.Struct, kw_only=True):
+    """One upload: where the run stood, which job wrote it, and its files."""
+
     format: int = FORMAT
     run: str
     rollbacks: list[Rollback]
@@ -100,7 +108,8 @@ def block_name(block: str) -> str:
 
 
 def check_files(files: dict[str, Entry], exported: Iterable[str] = ()) -> None:
-    """Raises ValueError."""
+    """Refuse names that would lead out of a run folder or an export, since a manifest comes from
+    outside. Raises ValueError."""
     for name, entry in files.items():
         if not _is_inside(name) or name == CHECKPOINTS:
             raise ValueError(f"{name!r} is not a file of a run folder")
@@ -116,12 +125,21 @@ def _is_inside(name: str) -> bool:
 
 
 class Changed(MirrorError):
+    """The mirror has other manifests than a moment ago, so what was read of it is outdated."""
+
     def __init__(self, url: str) -> None:
         super().__init__(f"another job has written to the mirror {url} meanwhile")
 
 
 class Manifests:
-    """Those in a store. Raises MirrorError, also if all of them are damaged."""
+    """The manifests in a store, as read when this was created.
+
+    Raises MirrorError, also if all of them are damaged.
+
+    Attributes:
+        names: All manifests, newest first.
+        damage: One message for each that cannot be used.
+    """
 
     def __init__(self, store: Store) -> None:
         self._store = store
@@ -138,7 +156,7 @@ class Manifests:
 
     @property
     def intact(self) -> list[Manifest]:
-        """Newest first."""
+        """The manifests that could be read, newest first."""
         return [self._intact[name] for name in self.names if name in self._intact]
 
     @property
@@ -146,7 +164,8 @@ class Manifests:
         return next(iter(self.intact), None)
 
     def add(self, manifest: Manifest) -> None:
-        """Write the next one, and read it back. Its name has its checksum."""
+        """Write the next manifest, which completes an upload, and read it back. Its name has its
+        checksum."""
         self.require_current()
         data = msgspec.json.encode(manifest)
         number = int(self.names[0].split("-")[1]) + 1 if self.names else 1
@@ -157,11 +176,13 @@ class Manifests:
         self.names, self._intact[name] = [name, *self.names], manifest
 
     def remove_older(self) -> None:
+        """Remove all manifests but the newest intact one."""
         newest = max(self._intact)
         self._store.remove(name for name in self.names if name != newest)
         self.names = [newest]
 
     def require_current(self) -> None:
+        """Raise Changed if another job has added or removed a manifest."""
         if self._list() != self.names:
             raise Changed(self._store.url)
 
@@ -169,6 +190,8 @@ class Manifests:
         return sorted(filter(_NAME.fullmatch, self._store.sizes()), reverse=True)
 
     def _read(self, name: str) -> Manifest:
+        """Read and verify one manifest, and convert an earlier format. Raises ValueError if it is
+        damaged."""
         url = self._store.url
         data = self._store.read(name)
         if data is None:
@@ -188,6 +211,8 @@ class Manifests:
 
 
 def damaged(store: Store, problems: list[str], lasting: str = "") -> MirrorRefused:
+    """Return the error for a mirror without a usable upload. `lasting` lists the steps of the older
+    checkpoints that it still has."""
     older = f"get a lasting checkpoint ({lasting}) with `torchtitan download --step`, "
     return MirrorRefused(
         f"the mirror {store.url} holds no whole upload: {'; '.join(problems)}. Restore its files, "

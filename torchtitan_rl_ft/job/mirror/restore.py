@@ -1,4 +1,8 @@
-"""Decides whether a starting job continues from its mirror."""
+"""Decides whether a starting job continues from its mirror.
+
+It does if the mirror is further on than the run folder, as on a machine that replaces a lost one.
+It is refused if the mirror holds another run, or if a job that is still running writes there.
+"""
 
 from __future__ import annotations
 
@@ -65,6 +69,7 @@ def continues_from(job: Resolved, identity: Identity, held: Manifest) -> bool:
 
 
 def _is_of(folder: RunFolder, held: Manifest) -> bool:
+    """Whether the upload is of the run in this folder."""
     own = Lineage.of(folder) if os.access(folder.path, os.W_OK) else None
     return own is not None and own.run == held.run
 

@@ -1,4 +1,9 @@
-"""Requests to the file system of a mirror. Each runs in a thread that is abandoned if it hangs."""
+"""Requests to the file system of a mirror. Each runs in a thread that is abandoned if it hangs.
+
+A file system's library cannot be interrupted, and may wait for ever. So the caller only waits for
+the thread, in short slices, between which it looks for more urgent work (`Store.unless`). Errors
+come in two kinds: a MirrorError may pass, and a MirrorRefused needs the user.
+"""
 
 from __future__ import annotations
 
@@ -64,13 +69,19 @@ def started[T](work: Callable[[], T]) -> Future[T]:
 
 @dataclass
 class _Transfer:
+    """A large file on its way. `moved_s` is when its last part went."""
+
     name: str
     moved_s: float = field(default_factory=time.monotonic)
     future: Future[None] = field(default_factory=Future)
 
 
 class Store:
-    """Names are relative to the mirror. Methods raise MirrorError."""
+    """The files of a mirror, on any file system that fsspec knows.
+
+    Names are relative to the mirror. Every request has a time limit, because a store that hangs
+    must not hold up the job. Methods raise MirrorError.
+    """
 
     def __init__(self, url: str) -> None:
         """Makes no request. Raises ConfigError if the store's library is missing."""
@@ -92,6 +103,7 @@ class Store:
 
     @cached_property
     def _opened(self) -> tuple[Any, str]:
+        """The file system and the mirror's path in it. `_result` drops them after an error."""
         import fsspec
 
         fs, root = fsspec.url_to_fs(self.url, skip_instance_cache=True)
@@ -112,6 +124,7 @@ class Store:
             _INTERRUPTS.reset(token)
 
     def check(self) -> None:
+        """Raise Interrupted if the condition of an enclosing `unless` holds."""
         if any(interrupt() for interrupt in _INTERRUPTS.get()):
             raise Interrupted
 
@@ -122,7 +135,7 @@ class Store:
         return self._call(partial(self._sizes, folder), limit_s)
 
     def read(self, name: str) -> bytes | None:
-        """None if the file is missing."""
+        """Return a file's content, or None if it is missing."""
         return self._call(partial(self._read, name, None, None), TRANSFER_TIMEOUT_S)
 
     def read_all(
@@ -132,13 +145,18 @@ class Store:
         return self._each(partial(self._read, *each) for each in ranges)
 
     def write(self, name: str, data: bytes) -> None:
+        """Write a file. The empty context keeps `unless` from interrupting that."""
         Context().run(self.write_all, [(name, data)])
 
     def write_all(self, files: Iterable[tuple[str, bytes]]) -> None:
+        """Write files, `PARALLEL` at a time. `files` is read only that far ahead."""
         list(self._each(partial(self._write, *file) for file in files))
 
     def write_large(self, name: str, file: BinaryIO) -> None:
-        """After an interruption the transfer goes on, and a call with this name waits for it."""
+        """Write a file of any size. The time limit is for each part, not for the whole.
+
+        After an interruption the transfer goes on, and a call with this name waits for it.
+        """
         transfer = self._large
         if transfer is None or transfer.name != name or transfer.future.done():
             transfer = self._large = _Transfer(name)
@@ -151,9 +169,11 @@ class Store:
             raise
 
     def abort_large(self) -> None:
+        """Make the large transfer, if any, stop after its current part."""
         self._large = None
 
     def remove(self, names: Iterable[str]) -> None:
+        """Remove files. One that is missing is no error."""
         names = list(names)
         if self._large and self._large.name in names:
             self.abort_large()
@@ -190,6 +210,7 @@ class Store:
         _replace(Path(path), f"{os.urandom(4).hex()}.partial", [data])
 
     def _put(self, transfer: _Transfer, file: BinaryIO) -> None:
+        """Send a large file, and note each part that has gone."""
         from fsspec.callbacks import Callback
 
         numbers = itertools.count()
@@ -217,6 +238,7 @@ class Store:
             fs.put_file(source, path, callback=callback, **(s3 if self._is_s3 else {}))
 
     def _prepared(self, name: str) -> str:
+        """Return a file's path, after creating its folder where the store has folders."""
         fs, path = self._at(name)
         if path.startswith("/"):  # an object store has no folders, and would create the bucket
             fs.makedirs(posixpath.dirname(path), exist_ok=True)
@@ -237,6 +259,7 @@ class Store:
         return self._result(self._start(request), limit_s)
 
     def _each[T](self, requests: Iterable[Callable[[], T]]) -> Iterator[T]:
+        """Run requests, `PARALLEL` at a time, and yield their results in order."""
         running: deque[Future[T]] = deque()
         for request in requests:
             running.append(self._start(request))
@@ -246,6 +269,7 @@ class Store:
             yield self._result(running.popleft(), TRANSFER_TIMEOUT_S)
 
     def _start[T](self, request: Callable[[], T]) -> Future[T]:
+        """Start a request in a thread, unless too many earlier ones still hang."""
         if not self._threads.acquire(blocking=False):
             raise MirrorError(f"the mirror {self.url} has not answered {MAX_THREADS} requests")
         future = started(request)
@@ -253,6 +277,10 @@ class Store:
         return future
 
     def _result[T](self, future: Future[T], limit_s: float, transfer: _Transfer | None = None) -> T:
+        """Wait for a request, and turn its failure into a MirrorError without secrets.
+
+        For a `transfer`, `limit_s` counts from its last progress.
+        """
         began_s = time.monotonic()
         while True:
             done = wait([future], CHECK_S).done
@@ -277,6 +305,7 @@ class Store:
 
 
 def _replace(path: Path, suffix: str, parts: Iterable[bytes]) -> None:
+    """Write a local file durably, so that readers see all of it or nothing."""
     temp = Path(f"{path}.{suffix}")
     try:
         with open(temp, "wb") as file:

@@ -37,7 +37,10 @@ REMOVED_AT_ONCE = 256
 
 
 class Uploader:
-    """For the holder of the run folder's lock. Methods raise JournalError and OSError."""
+    """Brings a mirror up to date with a run folder, whose lock the caller holds.
+
+    Methods raise JournalError and OSError.
+    """
 
     def __init__(self, job: Resolved, redactor: Redactor, *, trains: bool = True) -> None:
         """Unless the caller `trains`, the mirror keeps its experiment."""
@@ -60,8 +63,15 @@ class Uploader:
         arrived: Callable[[], None] = lambda: None,
         outdated: Callable[[], bool] = lambda: False,
     ) -> None:
-        """Upload the newest checkpoint, unless the mirror has it and the job goes on. Once that has
-        `arrived`, raises Interrupted if a newer one makes the upload `outdated`."""
+        """Upload the newest checkpoint, unless the mirror has it and the job goes on.
+
+        Args:
+            ending: How the job has ended, if this is its last upload.
+            begins: Called with the checkpoint's step if there is anything to send.
+            arrived: Called once the mirror can be resumed from that checkpoint.
+            outdated: Whether a newer checkpoint exists. Once this one has arrived, that raises
+                Interrupted.
+        """
         own, found = Lineage.settled_in(self._job.run_folder), Manifests(self.store)
         held, self._blocks.sent_bytes = found.newest, 0
         journal = self._journal_to_send(own, held, ending)
@@ -107,7 +117,10 @@ class Uploader:
     def _journal_to_send(
         self, own: Lineage, held: Manifest | None, ending: Ending | None
     ) -> str | None:
-        """The journal's id, or None if no upload is due."""
+        """Decide whether an upload is due, and return the journal's id if so, or else None.
+
+        Raises MirrorRefused if the mirror holds another run, or is further on than this job.
+        """
         folder, url, self.held = self._job.run_folder, self.store.url, None
         if not StoredRun(folder.journal).was_used():
             return None
@@ -130,6 +143,7 @@ class Uploader:
         return journal if has_news or self._unfinished or not is_held else None
 
     def _commit(self, manifest: Manifest, found: Manifests) -> None:
+        """Make an upload count, by writing its manifest while this job is still the writer."""
         self.claim.require()
         found.add(manifest)
         self.held = manifest
@@ -137,8 +151,11 @@ class Uploader:
     # Lasting checkpoints and exports ----------------------------------------------------
 
     def _settle_lasting(self, found: Manifests) -> list[CheckpointRef]:
-        """Keep those whose blocks are there, and remove those of a discarded history. Returns the
-        ones that only the folder has."""
+        """Decide which checkpoints last.
+
+        Those whose blocks are in the store are kept, and those of a discarded history removed.
+        Returns the ones that only the folder has, which must still be sent.
+        """
         held, kept, blocks = found.intact[0], self._lasting.found, self._blocks
         with read_journal(self._job.run_folder.journal, thorough=False) as rows:
             reach = Reach(rows)
@@ -163,12 +180,15 @@ class Uploader:
         return [c for step, c in local.items() if step in wanted - sent.keys() and step < held.step]
 
     def _send_lasting(self, run: str, checkpoint: CheckpointRef) -> None:
+        """Send an older checkpoint that no upload has had, because a newer one came first."""
         with held_open(Path(checkpoint.path)) as sources:
             files = self._blocks.send(sources)
         self.claim.require()
         self._lasting.add(lasting.Checkpoint(run, checkpoint.step, checkpoint.token, files))
 
     def _send_exports(self, capture: Capture, found: Manifests, ending: Ending | None) -> None:
+        """Send the exports as ordinary files, list them in a manifest with the `ending`, and remove
+        those that they replace."""
         held, sources, entries = found.intact[0], dict[str, Source](), dict[str, Entry]()
         for export, (step, own) in capture.exports.items():
             described = {name: self._blocks.describe(source) for name, source in own.items()}
@@ -201,6 +221,7 @@ class Uploader:
         self._tidy(found)
 
     def _absent(self, entries: dict[str, Entry]) -> list[str]:
+        """Return the files of exports that the store lacks, or has at another size."""
         folders = set(map(posixpath.dirname, exports.wholes(entries.values())))
         sizes = {f"{at}/{name}": n for at in folders for name, n in self.store.sizes(at).items()}
         return [name for name, e in entries.items() if e.whole and sizes.get(e.whole) != e.size]
@@ -208,6 +229,8 @@ class Uploader:
     # Removal ----------------------------------------------------------------------------
 
     def _make_room(self, found: Manifests, coming: Iterable[Source]) -> None:
+        """Remove what a killed upload has left, except the blocks that the `coming` files can
+        reuse."""
         self.claim.require()
         strays = self._strays(found)
         if len(found.intact) > 1 and self._blocks.has(found.intact[0].files.values()):
@@ -218,6 +241,7 @@ class Uploader:
             self._remove(strays.difference(self._blocks.begun(coming)))
 
     def _tidy(self, found: Manifests) -> None:
+        """Remove the older manifests, and then the blocks that only they listed."""
         if len(found.names) > 1:
             self.claim.require()
             found.remove_older()
@@ -231,11 +255,13 @@ class Uploader:
         return self._unlisted(found)
 
     def _unlisted(self, found: Manifests) -> set[str]:
+        """Return the blocks that no manifest and no lasting checkpoint needs."""
         lists = (*found.intact, *self._lasting.found.values())
         entries = (entry for each in lists for entry in each.files.values() if not entry.whole)
         return self._blocks.stored.keys() - {block_name(b) for e in entries for b in e.blocks}
 
     def _remove(self, unused: Iterable[str]) -> None:
+        """Remove files in portions, and make sure before each that this job is still the writer."""
         names = sorted(unused)
         for start in range(0, len(names), REMOVED_AT_ONCE):
             self.claim.require()

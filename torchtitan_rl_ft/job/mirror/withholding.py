@@ -30,7 +30,10 @@ _ERROR_FIELD = re.compile(rb'(?<!\\)("(?:cause|dropped|error|failed)": ?)("(?:[^
 
 
 def in_events(lines: bytes) -> bytes:
-    """Each line keeps its length, because the parts of a log refer to one another by offsets."""
+    """Return lines of the event log without their error texts.
+
+    Each line keeps its length, because the parts of a log refer to one another by offsets.
+    """
     return b"".join(map(_in_event, lines.splitlines(keepends=True)))
 
 
@@ -49,7 +52,8 @@ def _in_event(line: bytes) -> bytes:
 
 
 def in_results(lines: bytes) -> bytes:
-    """For the JSON files whose other texts are the user's data and the model's responses."""
+    """Withhold the error fields of JSON files whose other texts are the user's data and the model's
+    responses."""
 
     def field(found: re.Match[bytes]) -> bytes:
         try:
@@ -61,8 +65,11 @@ def in_results(lines: bytes) -> bytes:
 
 
 def in_end(record: bytes, redactor: Redactor) -> bytes | None:
-    """For the journal's record of an episode's end. None if it has a reward's hidden options.
-    The episode then ends again, as after a kill."""
+    """Withhold the error in the journal's record of an episode's end.
+
+    Returns None if the record has a reward's hidden options. The episode then ends again, as after
+    a kill.
+    """
     end = msgspec.json.decode(record, type=End)
     if any(redactor(_without_options(spec)) != spec for spec in end.scores):
         return None
@@ -70,8 +77,11 @@ def in_end(record: bytes, redactor: Redactor) -> bytes | None:
 
 
 def in_config(config: Path, redactor: Redactor) -> bytes:
-    """Any text that is passed to a command or to the user's code may be a secret, such as a
-    webhook's URL, and nothing marks it as one."""
+    """Return the stored configuration without its commands and the texts for the user's code.
+
+    Any text that is passed to a command or to the user's code may be a secret, such as a webhook's
+    URL, and nothing marks it as one.
+    """
 
     def hidden(value: Any) -> Any:
         if isinstance(value, dict):
@@ -95,7 +105,7 @@ def in_config(config: Path, redactor: Redactor) -> bytes:
 
 
 def _without_options(spec: str) -> str:
-    """Options stay only if all of them are numbers or switches."""
+    """Hide a plug-in's options, unless all of them are numbers or switches."""
     has_text = _has_text(PluginSpec.parse(spec).keywords)
     return f"{spec.partition('?')[0]}?{HIDDEN}" if has_text else spec
 

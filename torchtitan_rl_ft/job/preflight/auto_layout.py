@@ -43,6 +43,8 @@ from torchtitan_rl_ft.models.tower_size import TowerSize, read_tower
 
 @dataclass(frozen=True)
 class Chosen:
+    """The planner's answer: the job with its layout, unless none `fits`."""
+
     job: Resolved
     text: str
     """One line about the layout, or about why there is none."""
@@ -53,6 +55,12 @@ class Chosen:
 
 @dataclass(frozen=True)
 class Planner:
+    """Chooses a job's numbers of engines and ranks, from its model's dimensions and the hosts.
+
+    The search itself is in `config/planning/layout/`, which cannot import the rules or read a
+    session. This class supplies both. `model` is None if the dimensions are unknown.
+    """
+
     model: Architecture | None
     carried: int = 0
     tower: TowerSize | None = None
@@ -73,6 +81,8 @@ class Planner:
         return cls(flavor_architecture(job))
 
     def search(self, job: Resolved, hosts: Sequence[Host]) -> Search:
+        """Set up the search for a job's layout on these hosts. A run that has had to offload keeps
+        doing so."""
         first, earlier = default_layout(job), earlier_job(job)
         search = Search(first, hosts, self._size, self._problems, _is_valid, earlier=earlier)
         if is_open(first, OFFLOAD) and must_offload(job.run_folder).read():
@@ -98,6 +108,7 @@ class Planner:
         return _around(search, session, kept) or Chosen(last, summary(last, "the kept session"))
 
     def _size(self, job: Resolved) -> ModelSize | None:
+        """Return the model's size in one layout, with the job's adapter and images."""
         if self.model is None:
             return None
         with model_errors(job):
@@ -106,6 +117,7 @@ class Planner:
         return replace(size, adapter=lora.parameters if lora else 0, image_bytes=self.image_bytes)
 
     def _problems(self, job: Resolved) -> Iterator[str]:
+        """Yield why a job cannot have the layout that the search has given it."""
         for finding in key_rules.layout_problems(job):
             yield finding.text
         try:
@@ -120,6 +132,7 @@ def _is_valid(job: Resolved) -> bool:
 
 
 def _afresh(search: Search) -> Chosen:
+    """Choose the best layout, or else the nearest one, without regard to a kept session."""
     job = search.best() or search.nearest()
     if job is None:
         return Chosen(search.job, no_layout(search), fits=False)
@@ -127,6 +140,7 @@ def _afresh(search: Search) -> Chosen:
 
 
 def _around(search: Search, session: Mapping[str, Any], kept: Nodes) -> Chosen | None:
+    """Choose the best layout that keeps a session's engines. Returns None if there is none."""
     fixed = fixed_by_session(search.job, session)
     if fixed | dict(search.fixed) != fixed:  # the run needs other engines
         return None
@@ -139,6 +153,7 @@ def _around(search: Search, session: Mapping[str, Any], kept: Nodes) -> Chosen |
 
 
 def kept_keys(job: Resolved) -> Mapping[str, Any] | None:
+    """Return the keys that the job's recorded session cannot change, or None without one."""
     with contextlib.suppress(SessionUnreadable):  # the check of the session reports it
         record = Session(job).folder.read()
         return record.frozen if record else None

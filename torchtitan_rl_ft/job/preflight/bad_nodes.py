@@ -12,14 +12,15 @@ from torchtitan_rl_ft.supervisor.launchers.node_record import NodeRecord, Standi
 
 
 def without_excluded(job: Resolved, nodes: Sequence[Node]) -> list[Node]:
-    """The head comes first in `nodes`. If it is excluded, it stays without its devices."""
+    """Remove the nodes in `cluster.exclude_nodes`. The head comes first in `nodes`. If it is
+    excluded, it stays without its devices."""
     (head, *others), names = nodes, job.sections.cluster.exclude_nodes
     head = replace(head, total={}, free={}) if head.is_among(names) else head
     return [head, *(node for node in others if not node.is_among(names))]
 
 
 def avoided(job: Resolved) -> dict[str, Standing]:
-    """Raises ConfigError."""
+    """Return the nodes that earlier faults of the run have marked, by name. Raises ConfigError."""
     try:
         return NodeRecord.read(job.run_folder).avoided
     except NotADirectoryError:  # another check reports the run folder
@@ -29,7 +30,10 @@ def avoided(job: Resolved) -> dict[str, Standing]:
 
 
 def warnings(job: Resolved, nodes: Sequence[Node]) -> Iterator[str]:
-    """A name without a node is no error, because a bad node may have been taken away."""
+    """Warn of excluded names that match no node, and of the nodes that the run avoids.
+
+    A name without a node is no error, because a bad node may have been taken away.
+    """
     names = sorted({node.name for node in nodes})
     for name in job.sections.cluster.exclude_nodes:
         if not any(node.is_among([name]) for node in nodes):

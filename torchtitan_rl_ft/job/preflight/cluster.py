@@ -33,7 +33,10 @@ if TYPE_CHECKING:
 
 
 def request_scope(resolved: Resolved) -> contextlib.AbstractContextManager[None]:
-    """Enter it before the survey, and leave it when the job has ended. Raises ConfigError."""
+    """Return a block at whose end the job's request to Ray's autoscaler is withdrawn.
+
+    Enter it before the survey, and leave it when the job has ended. Raises ConfigError.
+    """
     settings = resolved.sections.cluster
     if not settings.autoscale:
         return contextlib.nullcontext()
@@ -47,7 +50,10 @@ def connects(start: Start) -> None:
 
 
 def _joined(start: Start) -> Any:
-    """The module `ray_cluster`. A start makes one attempt. Raises ConfigError."""
+    """Connect to Ray, and return the module `ray_cluster`.
+
+    A start makes one attempt, and later calls repeat its error. Raises ConfigError.
+    """
     if start.unreachable is not None:
         raise start.unreachable
     try:
@@ -96,6 +102,7 @@ def findings(start: Start) -> Iterator[Finding]:
 
 
 def _survey_for(start: Start) -> Survey:
+    """Survey the real cluster, or the one that `check --nodes` describes."""
     from torchtitan_rl_ft.job.preflight.survey import described
 
     if not start.this_host:
@@ -140,8 +147,11 @@ def write_plan(start: Start) -> None:
 def survey(
     resolved: Resolved, session: Session, planner: Planner | None = None, *, starting: bool = False
 ) -> Survey:
-    """Only a job that is `starting` asks for nodes, and waits for them. Raises ConfigError if the
-    cluster cannot be joined."""
+    """Ask the cluster's nodes about themselves, and plan the job on them.
+
+    Only a job that is `starting` asks for nodes, and waits for them. Raises ConfigError if the
+    cluster cannot be joined.
+    """
     from torchtitan_rl_ft.job.preflight.survey import Surveyor  # a local job does not need it
 
     cluster = connect(resolved.sections.cluster.address)

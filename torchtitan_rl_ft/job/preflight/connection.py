@@ -26,7 +26,8 @@ _START = "start Ray with `ray start` first (docs/reference/cluster.md)"
 
 
 def connect(address: str) -> Any:
-    """Returns the module `ray_cluster`, connected. Never starts a cluster. Raises ConfigError."""
+    """Join the cluster at `address`, and return the module `ray_cluster`. This never starts a
+    cluster. Raises ConfigError."""
     require_extra("ray")
     where, target = "cluster.address", address
     if address == "auto" and os.environ.get("RAY_ADDRESS"):
@@ -55,7 +56,8 @@ def require_extra(module: str) -> None:
 
 
 def failure(error: BaseException) -> str:
-    """Ray keeps the reason only in the text of a chained exception."""
+    """Say why Ray could not be joined. Ray keeps the reason only in the text of a chained
+    exception."""
     text = "".join(traceback.format_exception(error))
     if "AuthenticationError" in text or "InvalidAuthToken" in text:
         return (
@@ -68,6 +70,8 @@ def failure(error: BaseException) -> str:
 
 
 def _absence(target: str) -> str | None:
+    """Say why no cluster can be at `target`, or return None. This takes seconds, where Ray would
+    retry for minutes."""
     if target != "auto":
         host, _, port = target.rpartition(":")
         try:
@@ -85,7 +89,8 @@ def _absence(target: str) -> str | None:
 
 @contextlib.contextmanager
 def _environment(defaults: Mapping[str, str]) -> Generator[None]:
-    """The job's roles must not inherit these."""
+    """Set variables inside the block, unless they are set. The job's roles must not inherit
+    them."""
     added = {name: value for name, value in defaults.items() if name not in os.environ}
     os.environ.update(added)
     try:

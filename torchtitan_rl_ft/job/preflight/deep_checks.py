@@ -30,7 +30,8 @@ from torchtitan_rl_ft.models.tower_size import read_tower
 
 
 def run(resolved: Resolved) -> tuple[str, ModelSize]:
-    """Returns the model's name and size. Raises ConfigError."""
+    """Build the job's trainer config and model without weights, and return the model's name and
+    size. Raises ConfigError."""
     with _configured(resolved) as (config, folder):
         with model_errors(resolved):
             size, lora = _size(resolved, config.model_spec.model, folder)
@@ -45,6 +46,7 @@ def flavor_architecture(resolved: Resolved) -> Architecture:
 
 @contextlib.contextmanager
 def _configured(resolved: Resolved) -> Generator[tuple[Any, Path]]:
+    """Yield `_trainer_config`, with a scratch folder and without TorchTitan's warnings."""
     logging.disable(logging.WARNING)  # TorchTitan warns about configs that are not yet overlaid
     try:
         with tempfile.TemporaryDirectory(prefix="torchtitan-check-") as scratch:
@@ -54,8 +56,10 @@ def _configured(resolved: Resolved) -> Generator[tuple[Any, Path]]:
 
 
 def _trainer_config(resolved: Resolved, scratch: Path) -> tuple[Any, Path]:
-    """Also returns the model's folder. The tiny model is created in `scratch`, not in the run
-    folder. Raises ConfigError."""
+    """Build TorchTitan's config as a trainer does, and also return the model's folder.
+
+    The tiny model is created in `scratch`, not in the run folder. Raises ConfigError.
+    """
     job = resolved.sections.job
     config = registry.call(job.module, job.config)
     from torchtitan_rl_ft.trainer.model_spec import ModelConfigError, build_model_spec
@@ -107,7 +111,8 @@ def _check_model(resolved: Resolved, config: Any, lora: Lora | None) -> str:
 
 
 def _size(resolved: Resolved, model_config: Any, folder: Path) -> tuple[ModelSize, Lora | None]:
-    """Raises ConfigError, ModelConfigError."""
+    """Return the model's size and the job's adapter, and check that the samples fit its context.
+    Raises ConfigError, ModelConfigError."""
     if (folder / "config.json").exists():
         arch, carried = read_architecture(folder), carried_parameters(folder)
         tower = read_tower(folder)
@@ -120,7 +125,8 @@ def _size(resolved: Resolved, model_config: Any, folder: Path) -> tuple[ModelSiz
 
 
 def _registry_architecture(model_config: Any) -> Architecture:
-    """A flavor of TorchTitan's Qwen3 can be checked before its config.json is downloaded."""
+    """Read the dimensions from TorchTitan's own config, so that a flavor of its Qwen3 can be
+    checked before its config.json is downloaded."""
     layer = model_config.layers[0]
     attention = layer.attention
     if layer.moe is None:

@@ -17,7 +17,12 @@ EPOCHS, STEPS = "rl.epochs", "training.steps"
 
 
 def with_steps(job: Resolved, warn: Warn, *, starting: bool = False) -> Resolved:
-    """Unless the job is `starting`, its data may be on another host. Raises ConfigError."""
+    """Return the job with the number of steps that its epochs take.
+
+    This counts the prompts that the job keeps, and so opens the data. If the user has set both
+    keys, the shorter length applies. Unless the job is `starting`, its data may be on another host.
+    Raises ConfigError.
+    """
     rl = job.sections.rl
     batch = groups_per_batch(rl, job.sections.fault_tolerance)
     if (

@@ -20,6 +20,7 @@ def describe_error(job: Resolved, error: OSError) -> str:
 
 
 def run_folder_problem(job: Resolved) -> str | None:
+    """Say why the run folder cannot be written, with the remedy, or return None."""
     why = obstacle(job.run_folder.path)
     return why and f"run folder {job.run_folder.path}: {why}: set job.dump_folder to another folder"
 

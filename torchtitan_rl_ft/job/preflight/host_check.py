@@ -1,4 +1,8 @@
-"""Checks a host's GPUs, disk and limits before anything trains, for `check`, `doctor` and `run`."""
+"""Checks a host's GPUs, disk and limits before anything trains, for `check`, `doctor` and `run`.
+
+The GPUs are tried in a child process, so that the command itself never initializes CUDA. On a
+cluster, the survey runs the same functions on each node.
+"""
 
 from __future__ import annotations
 
@@ -104,7 +108,11 @@ class Trial(NamedTuple):
 
 
 def _probe(python: str, *, takes_turns: bool) -> Trial:
-    """A broken driver may hang or crash the child. Python's own errors are the installation's."""
+    """Try the GPUs in a child process of the interpreter `python`, since a broken driver may hang
+    or crash it.
+
+    A failure is transient unless it is one of Python's own errors, which are the installation's.
+    """
     command = [python, str(environment.PROGRAMS / "cuda_probe.py"), str(len(visible_gpus()))]
     if takes_turns:
         command.append("--memory-saver")
@@ -204,7 +212,11 @@ def within_disk(job: Resolved, model: ModelSize | None) -> Resolved:
 
 
 def capacity_findings(job: Resolved, model: ModelSize | None) -> Iterator[Finding]:
-    """Whether the job has enough disk space and open files."""
+    """Check the job's disk space and its limit on open files.
+
+    A disk that cannot hold the least that the job needs is refused. One that may fill up gets a
+    warning.
+    """
     too_few_files = open_files_warning(job)
     if too_few_files:
         yield warning(too_few_files)
@@ -233,6 +245,7 @@ def capacity_findings(job: Resolved, model: ModelSize | None) -> Iterator[Findin
 
 
 def _volumes(job: Resolved, model: ModelSize | None) -> Iterator[_Volume]:
+    """Group the job's uses of disk space by the file system that they are on."""
     if model is None:
         return
     by_device: dict[int, list[DiskUse]] = defaultdict(list)
@@ -249,6 +262,7 @@ def _existing(path: Path) -> Path:
 
 
 def _stored_bytes(folder: Path) -> int:
+    """Return the size of all files below a folder."""
     total = 0
     for parent, _, names in os.walk(folder):
         for name in names:
@@ -258,8 +272,11 @@ def _stored_bytes(folder: Path) -> int:
 
 
 def open_files_warning(job: Resolved) -> str | None:
-    """Serving holds a connection from rollout for each prompt group, and up to one to an engine
-    for each sample."""
+    """Warn if the job may need more open files than this host allows.
+
+    Serving holds a connection from rollout for each prompt group, and up to one to an engine for
+    each sample.
+    """
     groups, ft = peak_groups(job), job.sections.fault_tolerance
     needed = groups + peak_load(job) + 2 * ft.replica_groups * ft.ranks_per_group + OTHER_FILES
     limit = open_files.raise_limit()

@@ -1,4 +1,13 @@
-"""Opens a job's inputs as the rollout role does, for `preview`, `check` and `run`."""
+"""Opens a job's inputs as the rollout role does, for `preview`, `check` and `run`.
+
+Each command goes as far as it can afford:
+
+    check_data     `run`: the rows and the prompts, without the user's rewards or environment
+    check_inputs   `check`: also scores a reference answer, or plays it as an episode
+    preview        `preview`: does so with the user's replies, and returns all that it has seen
+
+Nothing here writes to the run folder, or moves a run's position in its data.
+"""
 
 from __future__ import annotations
 
@@ -66,7 +75,11 @@ Replies = Callable[[Inputs], Sequence[str]]
 
 
 def preview(resolved: Resolved, replies: Sequence[str], warn: Warn) -> dict[str, Any]:
-    """The object that `--json` prints. Raises ConfigError."""
+    """Return the object that `torchtitan preview --json` prints.
+
+    It describes the data and its first prompt, and has the scores of `replies` if there are any.
+    With an environment, the replies play one episode. Raises ConfigError.
+    """
     with opened(resolved) as inputs:
         if resolved.sections.environments:
             found = _run(inputs, warn, _episodes(inputs, lambda _: replies, warn, replays=True))
@@ -90,7 +103,8 @@ def preview(resolved: Resolved, replies: Sequence[str], warn: Warn) -> dict[str,
 
 
 def _run(inputs: Inputs, warn: Warn, scoring: Awaitable[dict[str, Any]]) -> dict[str, Any]:
-    """Add what the rewards have asked each judge to the result of `scoring`."""
+    """Run `scoring` with stand-ins for the judges, and add what the rewards have asked each judge
+    to its result."""
     judges = Judges(inputs.resolved, warn)
 
     async def score() -> dict[str, Any]:
@@ -107,6 +121,7 @@ def _run(inputs: Inputs, warn: Warn, scoring: Awaitable[dict[str, Any]]) -> dict
 
 
 def _warn_of_repeated_tag(inputs: Inputs, prompt: str, replies: Sequence[str], warn: Warn) -> None:
+    """Warn of a given reply that opens the tag which the prompt has already opened."""
     tag = open_tag(inputs.codec, prompt)
     if tag and any(reply.lstrip().startswith(tag) for reply in replies):
         warn(
@@ -193,6 +208,7 @@ def check_data(resolved: Resolved, warn: Warn) -> None:
 
 
 def _require_usable_prompts(inputs: Inputs, found: dict[str, Any]) -> None:
+    """Refuse data in which even the shortest prompt is too long."""
     tokens = found["prompt_tokens"]
     if (found["rows"] or "tools" in found) and tokens["min"] > tokens["limit"]:
         raise ConfigError(
@@ -203,8 +219,11 @@ def _require_usable_prompts(inputs: Inputs, found: dict[str, Any]) -> None:
 
 @contextlib.contextmanager
 def opened(resolved: Resolved, *, may_be_missing: bool = False) -> Generator[Inputs]:
-    """Plug-ins print to stderr meanwhile. With `may_be_missing`, the tiny model's tokenizer stands
-    in for a model that is not on this machine."""
+    """Open the job's tokenizer and its source of prompts, without writing to the run folder.
+
+    Plug-ins print to stderr meanwhile. With `may_be_missing`, the tiny model's tokenizer stands in
+    for a model that is not on this machine. Raises ConfigError.
+    """
     with tempfile.TemporaryDirectory() as scratch, contextlib.redirect_stdout(sys.stderr):
         folder = converted_preview(resolved, Path(scratch), required=not may_be_missing)
         stand_in = may_be_missing and not folder.exists()
@@ -239,6 +258,7 @@ def opened(resolved: Resolved, *, may_be_missing: bool = False) -> Generator[Inp
 
 
 def _refuse_without_the_model() -> NoReturn:
+    """Raise the ConfigError of missing data, which a plan for another host excuses."""
     try:
         raise DataNotFound("the data's images need the model, which is not here")
     except DataNotFound as e:
@@ -286,6 +306,7 @@ async def _episodes(
 
 
 def _facts(inputs: Inputs, warn: Warn) -> dict[str, Any]:
+    """Check the prompts, and return what `preview` shows about the data, apart from scores."""
     applying.require(inputs, warn, SETTINGS, PROMPTS, WARNINGS)
     rl, rollout = inputs.resolved.sections.rl, inputs.resolved.sections.rollout
     data, codec, lengths = inputs.dataset, inputs.codec, inputs.lengths
@@ -326,6 +347,7 @@ def _facts(inputs: Inputs, warn: Warn) -> dict[str, Any]:
 
 
 def _mixture_facts(inputs: Inputs) -> dict[str, Any]:
+    """Describe each set of `data.sets`, with its first prompt."""
     if not (inputs.dataset and inputs.resolved.sections.data.sets):
         return {}
     rewards, sets = set_rewards(inputs.resolved.sections), []
@@ -371,6 +393,7 @@ def _image_facts(inputs: Inputs) -> dict[str, Any]:
 
 
 def _set_facts(inputs: Inputs) -> list[dict[str, Any]]:
+    """Describe each evaluation set, with its first prompt."""
     config, lengths = inputs.resolved.sections, inputs.held_out_lengths
     limits = {t.name: config.of_set(t.data_set).rollout for t in config.data.evaluation_sets}
     return [
@@ -389,6 +412,7 @@ def _set_facts(inputs: Inputs) -> list[dict[str, Any]]:
 
 
 def _first_batch(resolved: Resolved, source: DataSource) -> Sequence[Prompt]:
+    """Draw one step's prompts from a plug-in source, which offers no other way to see them."""
     where = resolved.where("rl.data_source")
     try:
         prompts = list(source.next(resolved.sections.rl.groups_per_step))
@@ -430,6 +454,7 @@ async def _reward(
 
 
 def _require_scores(rewards: WeightedRewards, prompt: Prompt, judged: Judged) -> None:
+    """Raise ConfigError if any function has failed on the response."""
     problems = [
         f"reward {term.spec} failed on {describe_prompt(prompt)}: {score.error}"
         for term in rewards.of(prompt).terms
@@ -441,6 +466,7 @@ def _require_scores(rewards: WeightedRewards, prompt: Prompt, judged: Judged) ->
 
 
 def describe_rows(found: dict[str, Any]) -> str:
+    """Summarize the training and evaluation data of `preview`'s object in one line."""
     source = "numbered rows" if found["source"] == NUMBERED_ROWS else "a plug-in"
     rows = source if found["rows"] is None else f"{found['rows']:,} rows"
     rows += f" with {found['images']['count']:,} images" if "images" in found else ""

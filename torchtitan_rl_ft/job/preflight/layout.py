@@ -56,6 +56,15 @@ class ClusterLayout:
         planner: Planner | None = None,
         excluded: Sequence[Node] = (),
     ) -> ClusterLayout:
+        """Decide whether the job takes GPUs or CPUs, and place its roles on the nodes that have
+        them.
+
+        Args:
+            members: The nodes that have answered, head first.
+            kept: The nodes of a kept session's engines, by role.
+            planner: Chooses the layout, if that is automatic.
+            excluded: The nodes in `cluster.exclude_nodes`.
+        """
         real = any(member.gpus and member.logical_gpus for member in members)
         logical = any(member.logical_gpus for member in members)
         wanted = resolved.sections.job.use_gpus
@@ -97,7 +106,8 @@ class ClusterLayout:
         return cls(resolved, resource, members, plan, shortage, chosen)
 
     def room_problem(self, *, resuming: bool = False) -> str | None:
-        """A run that has started before resumes with fewer roles, down to its minimums."""
+        """Say why the job does not fit, or return None. A run that is `resuming` may start with
+        fewer roles, down to its minimums."""
         excluded = self.resolved.sections.cluster.exclude_nodes
         without = f"without {listed(excluded)} (cluster.exclude_nodes), " if excluded else ""
         if self.chosen and not self.chosen.fits:
@@ -110,6 +120,8 @@ class ClusterLayout:
         return spanning_problem(self.resolved, self.plan.trainers.nodes)
 
     def warnings(self) -> Iterator[str]:
+        """Yield what is wrong with a plan that can start: roles left out, single points of failure
+        and slow links."""
         if self.plan is None:
             return
         if self.shortage is not None:
@@ -121,7 +133,8 @@ class ClusterLayout:
         yield from self._shrunk(self.plan)
 
     def _shrunk(self, plan: JobPlan) -> Iterator[str]:
-        """An automatic layout fits the nodes that have joined, so it misses none of them."""
+        """Warn if a run resumes on fewer GPUs than it had. An automatic layout fits the nodes that
+        have joined, so it misses none of them."""
         if self.chosen is None or not self.resolved.sections.job.use_gpus:
             return
         before = JobPlan.of(recorded_layout(self.resolved).sections).devices_needed
@@ -133,7 +146,7 @@ class ClusterLayout:
 
 
 def _needs_gpus(resolved: Resolved) -> bool:
-    """Such a job waits for nodes with GPUs instead of starting on the head's CPUs."""
+    """Whether the job must wait for nodes with GPUs, instead of starting on the head's CPUs."""
     key = "fault_tolerance.process_group"
     try:
         had_gpus = ClusterPlan.read(resolved.run_folder).resource == "GPU"

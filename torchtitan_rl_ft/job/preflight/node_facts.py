@@ -57,7 +57,8 @@ class SurveyedNode:
 
     @classmethod
     def here(cls, node: Node) -> SurveyedNode:
-        """Call it in a Ray worker, which has the environment of its node."""
+        """Describe the node on which this runs. Call it in a Ray worker, which has the environment
+        of its node."""
         from torchtitan_rl_ft.supervisor.launchers import ray_cluster
 
         boot_id = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
@@ -80,12 +81,14 @@ class SurveyedNode:
 
 
 def installed_versions() -> dict[str, str]:
+    """Return the versions that must be equal on all nodes, by library."""
     own = f"{_version(['torchtitan_rl_ft'])} with sources {_source_digest()}"
     libraries = {name: _version(distributions) for name, distributions in LIBRARIES.items()}
     return {"Python": platform.python_version(), **libraries, "torchtitan_rl_ft": own}
 
 
 def installed_version(distributions: Sequence[str]) -> str:
+    """Return the version of the first of these distributions that is installed, or `MISSING`."""
     found = (d.version for name in distributions for d in metadata.distributions(name=name))
     return next(found, MISSING)
 
@@ -96,7 +99,7 @@ def _version(distributions: Sequence[str]) -> str:
 
 
 def _source_digest() -> str:
-    """Two checkouts of this package can differ and have the same version."""
+    """Hash this package's sources, because two checkouts can differ and have the same version."""
     digest = hashlib.sha256()
     for path in sorted(Path(torchtitan_rl_ft.__file__).parent.rglob("[!.]*.py")):
         digest.update(path.read_bytes())
@@ -104,6 +107,8 @@ def _source_digest() -> str:
 
 
 def version_problem(members: Sequence[SurveyedNode], own: Mapping[str, str]) -> str | None:
+    """Name the nodes whose libraries differ from this command's `own`, or return None."""
+
     def differences(member: SurveyedNode) -> str | None:
         found = []
         for name, ours in own.items():
@@ -117,6 +122,7 @@ def version_problem(members: Sequence[SurveyedNode], own: Mapping[str, str]) -> 
 
 
 def authentication_problem(members: Sequence[SurveyedNode]) -> str | None:
+    """Name the nodes on which Ray asks for no token, or return None."""
     problem = (
         "Ray runs without token authentication, so anyone who reaches it can run code and read the "
         "job's secret: start Ray with RAY_AUTH_MODE=token, or set cluster.allow_unauthenticated"
@@ -125,8 +131,11 @@ def authentication_problem(members: Sequence[SurveyedNode]) -> str | None:
 
 
 def memory_monitor_warning(members: Sequence[SurveyedNode]) -> str | None:
-    """Ray kills actors until their own memory covers the excess. Ours are small, because the roles
-    are their children."""
+    """Name the nodes on which Ray's memory monitor is on, or return None.
+
+    Ray kills actors until their own memory covers the excess. Ours are small, because the roles are
+    their children.
+    """
     warning = (
         "Ray's memory monitor kills every role of a node whose memory is nearly full: start Ray "
         f"with {MEMORY_MONITOR_ENV}=0"
@@ -135,6 +144,8 @@ def memory_monitor_warning(members: Sequence[SurveyedNode]) -> str | None:
 
 
 def name_problem(members: Sequence[SurveyedNode]) -> str | None:
+    """Find two machines with one host name, which the job could not tell apart. Several Ray nodes
+    may share a machine."""
     first: dict[str, SurveyedNode] = {}
     for member in members:
         other = first.setdefault(member.node.name, member)
@@ -147,6 +158,7 @@ def name_problem(members: Sequence[SurveyedNode]) -> str | None:
 
 
 def address_problem(nodes: Sequence[Node]) -> str | None:
+    """Name the nodes that others cannot reach, because Ray has their loopback address."""
     if all(_is_loopback(node.address) for node in nodes):  # they are on one machine
         return None
     problem = (
@@ -164,7 +176,7 @@ def _is_loopback(address: str) -> bool:
 
 
 def gpu_problem(members: Sequence[SurveyedNode]) -> str | None:
-    """For a job that runs on real GPUs."""
+    """Name the nodes that have fewer GPUs than Ray offers, for a job that runs on real GPUs."""
     return first_problem(
         (
             member.node.name,

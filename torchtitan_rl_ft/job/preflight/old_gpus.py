@@ -22,8 +22,11 @@ def is_old(model: Model) -> bool:
 
 
 def problem(models: Sequence[Model], sections: Sections, offered: int | None) -> str | None:
-    """`models` describe the visible GPUs, of which only those count that the job would use.
-    `offered` is the number that Ray may give to its roles, if this host is a node."""
+    """Name the old GPUs that the job would use, with the remedy, or return None.
+
+    `models` describe the visible GPUs. `offered` is the number that Ray may give to the job's
+    roles, if this host is a node.
+    """
     old = [n for n, model in enumerate(models) if is_old(model)]
     if not old:
         return None

@@ -43,8 +43,11 @@ _OUTCOMES = {
 async def play(
     inputs: Inputs, environment: JobEnvironment, replies: Sequence[str]
 ) -> EnvironmentEpisode:
-    """On the first row. Without replies, the episode is only reset. Raises ConfigError if it fails,
-    unless it has got a stand-in for a frozen group's reply."""
+    """Play an episode on the first row, with `replies` in place of the model's.
+
+    Without replies, the episode is only reset. Raises ConfigError if it fails, unless it has got a
+    stand-in for a frozen group's reply.
+    """
     if inputs.own.sections.environment.serves_requests:  # an agent may shorten a refused request
         with contextlib.suppress(GroupDropped):
             return await _play(inputs, environment, replies, [])
@@ -55,6 +58,7 @@ async def play(
 async def _play(
     inputs: Inputs, environment: JobEnvironment, replies: Sequence[str], overrides: list[Override]
 ) -> EnvironmentEpisode:
+    """Play the episode with some keys overridden, and end it after the last of the replies."""
     resolved, (prompt,) = inputs.own, inputs.prompts(1)
     section = resolved.sections.environment
     overrides = [
@@ -124,6 +128,7 @@ def _sequence_facts(sequence: TokenSequence) -> dict[str, list[int]]:
 
 
 def warn_of_lost_replies(codec: Codec, replies: Sequence[str], turns: int, warn: Warn) -> None:
+    """Warn if the episode did not use all replies, or got one only in part."""
     if len(replies) > turns:
         warn(f"the episode ended after {turns} of the {len(replies)} replies")
     if any(map(codec.unknown_tokens, replies)):
@@ -133,6 +138,7 @@ def warn_of_lost_replies(codec: Codec, replies: Sequence[str], turns: int, warn:
 
 
 def _turn_facts(turn: Turn, codec: Codec) -> dict[str, Any]:
+    """Return one reply and the observation that follows it as JSON."""
     seen = turn.observation
     reply, observed = list(turn.reply.output_ids), list(seen.ids if seen else ())
     return {

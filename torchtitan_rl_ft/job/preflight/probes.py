@@ -27,6 +27,8 @@ class Silent(Failed):
 
 
 class NodeProbe:
+    """Runs the functions of the checks on one node, each with a time limit."""
+
     def __init__(self, cluster: Any, node: Node, limit_s: float) -> None:
         """`cluster` is the module `ray_cluster`. `limit_s` bounds each call."""
         self.node, self._limit_s, self._answers = node, limit_s, False
@@ -50,6 +52,7 @@ class NodeProbe:
         return result
 
     async def close(self) -> None:
+        """End the actor. One whose last call has failed is killed without being asked."""
         if self._answers:
             with contextlib.suppress(PlaceLost, TimeoutError):
                 await asyncio.wait_for(self._actor.call("close"), CLOSE_TIMEOUT_S)

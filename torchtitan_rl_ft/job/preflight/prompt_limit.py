@@ -25,8 +25,11 @@ MARGIN = 1.25
 
 
 def with_room_for_prompts(job: Resolved, *, joins: bool) -> Resolved:
-    """A job that `joins` running roles keeps their limit, and so does an evaluation that reads a
-    run's inputs. A resume raises the run's limit only if it would otherwise be refused."""
+    """Return the job with a limit that holds its prompts, unless the user has set one.
+
+    A job that `joins` running roles keeps their limit, and so does an evaluation that reads a run's
+    inputs. A resume raises the run's limit only if it would otherwise be refused.
+    """
     if not job.sections.data.has_rows or job.is_own(KEY) or job_inputs():
         return job
     with contextlib.suppress(ConfigError):  # later checks report what cannot be read

@@ -20,7 +20,11 @@ _LOCK_LIMIT = (
 
 
 def warnings(weights: WeightsSection, nodes: Sequence[SurveyedNode]) -> Iterator[str]:
-    """For a job whose weights cross nodes. `nodes` are those that may get a weight server."""
+    """Warn of weights that cross nodes by TCP although RDMA is there, and of a limit on locked
+    memory.
+
+    Call this for a job whose weights cross nodes. `nodes` are those that may get a weight server.
+    """
     if weights.tls_excludes_rdma:  # the user has chosen TCP
         return
     using = [m for m in nodes if _uses_rdma(weights, m)]

@@ -24,6 +24,8 @@ LISTEN_S = 120.0
 
 @dataclass(frozen=True)
 class PortListener:
+    """A port at which a node answers during the check."""
+
     node_id: str
     address: str
     port: int
@@ -40,7 +42,10 @@ def targets(count: int, source: int) -> list[int]:
 
 
 async def problem(sections: Sections, probes: Sequence[NodeProbe]) -> str | None:
-    """The head's probe comes first."""
+    """Have each node listen and its neighbors connect, and name the blocked pairs and ports.
+
+    The head's probe comes first. Returns None if all connections work.
+    """
     if len(probes) < 2:
         return None
     ucx = range(0) if sections.rollout.weight_transport == "disk" else sections.weights.ucx_ports
@@ -111,6 +116,7 @@ async def connect_all(listeners: Sequence[PortListener]) -> list[str | None]:
 
 
 async def _connect(listener: PortListener) -> str | None:
+    """Return why a listener cannot be reached, or None. It must answer with its node's id."""
     expected = listener.node_id.encode()
     try:
         async with asyncio.timeout(CONNECT_TIMEOUT_S):

@@ -31,7 +31,11 @@ if TYPE_CHECKING:
 
 @dataclass
 class Start:
-    """A start of a job, real or only considered."""
+    """A start of a job, real or only considered.
+
+    The checks run in the table's order, and share this object. Each may store what it has found
+    out, so that a later one need not open the model or ask the cluster again.
+    """
 
     job: Resolved
     """Replaced by the checks that settle its layout, steps, nodes and transport."""
@@ -72,6 +76,7 @@ class Start:
 
     @property
     def is_real(self) -> bool:
+        """Whether roles will start if the checks pass."""
         return self.command in Command.RUN | Command.ROLE
 
     @property
@@ -82,6 +87,7 @@ class Start:
 
     @property
     def for_rules(self) -> CheckedJob:
+        """The job as it now stands, in the form that a rule takes."""
         return CheckedJob(self.job, Machine(), starting=self.is_real)
 
     @property
@@ -90,10 +96,12 @@ class Start:
 
     @property
     def engines_on_gpus(self) -> bool:
+        """Whether the engines will have GPUs. On a cluster, this host need not see any."""
         return self.job.sections.job.use_gpus and bool(self.plan.on_cluster or visible_gpus())
 
     @property
     def host_bytes(self) -> int | None:
+        """The host's memory, or None in a plan for another host."""
         return psutil.virtual_memory().total if self.this_host else None
 
     def with_images[T: (ModelSize, Planner)](self, model: T) -> T:
@@ -102,6 +110,7 @@ class Start:
 
     @functools.cached_property
     def _image_bytes(self) -> int | None:
+        """The size of the data's images, or None if that cannot be known here."""
         if self.quick or not (self.plan.generates and self.job.sections.data.has_rows):
             return None
         from torchtitan_rl_ft.job.preflight.inputs import opened  # slow to import

@@ -1,4 +1,9 @@
-"""Takes a job from its locked run folder to the start of its roles, checking before each step."""
+"""Takes a job from its locked run folder to the start of its roles, checking before each step.
+
+    FOLDER checks -> fetch the model -> MODEL checks -> ask for nodes -> NODES checks
+
+Each step costs more than the one before, so a job is refused as early as its problem can be seen.
+"""
 
 from __future__ import annotations
 

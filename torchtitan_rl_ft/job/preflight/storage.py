@@ -25,7 +25,11 @@ share only one of them between hosts."""
 
 
 async def run_folder_problem(resolved: Resolved, probes: Sequence[NodeProbe]) -> str | None:
-    """A folder of the same name proves nothing, so each node must write into a new one."""
+    """Say why the nodes do not share the run folder or its checkpoints, or return None.
+
+    A folder of the same name proves nothing, so each node must write into a new one that the head
+    has made.
+    """
     run = resolved.run_folder.path
     problem = sharing_problem(run)
     if problem:
@@ -53,6 +57,7 @@ async def run_folder_problem(resolved: Resolved, probes: Sequence[NodeProbe]) ->
 
 
 async def _try_locks(probes: Sequence[NodeProbe], nonce: Path, run: Path) -> str | None:
+    """Take the locks on the head, and check that no node can take them too."""
     with contextlib.ExitStack() as held:
         try:
             _lock(held, nonce, shared=False)
@@ -62,6 +67,7 @@ async def _try_locks(probes: Sequence[NodeProbe], nonce: Path, run: Path) -> str
 
 
 def lock_problem(nonce: Path, run: Path) -> str | None:
+    """On a node: report a problem if the locks that the head holds in `nonce` can be taken here."""
     with contextlib.suppress(OSError), contextlib.ExitStack() as held:
         if _lock(held, nonce, shared=True):  # so that only the head can be in the way
             return without_locks(run, "a lock that the head holds can be taken there")
@@ -74,6 +80,7 @@ def _lock(held: contextlib.ExitStack, nonce: Path, *, shared: bool) -> bool:
 
 
 def write_problem(nonce: Path, folder: Path, key: str) -> str | None:
+    """On a node: write into the head's new folder `nonce`, and say why that fails."""
     try:
         (nonce / secrets.token_hex(8)).write_bytes(b"\n")
     except (FileNotFoundError, NotADirectoryError):
@@ -91,7 +98,10 @@ def write_problem(nonce: Path, folder: Path, key: str) -> str | None:
 
 
 async def model_problem(resolved: Resolved, probes: Sequence[NodeProbe]) -> str | None:
-    """A copy on each node will do. Hub models and the tiny model are put into the run folder."""
+    """Say which node lacks a file of a model that the job names, or return None.
+
+    A copy on each node will do. Hub models and the tiny model are put into the run folder.
+    """
     for path, key, table in marked_values(resolved.values, NODE_FOLDER):
         for name in filter(os.path.isdir, paths_of(table[key.name])):
             folder = Path(name).absolute()
@@ -107,6 +117,7 @@ def file_sizes(folder: Path) -> dict[str, int]:
 
 
 def copy_problem(folder: Path, sizes: dict[str, int], key: str) -> str | None:
+    """On a node: compare the files of `folder` with the head's `sizes`."""
     own = file_sizes(folder) if os.access(folder, os.R_OK | os.X_OK) else {}
     for name, size in sizes.items():
         if own.get(name) != size:

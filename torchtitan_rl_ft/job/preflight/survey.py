@@ -1,4 +1,13 @@
-"""Waits for a cluster's nodes, plans a job on them, and checks that it can run there."""
+"""Waits for a cluster's nodes, plans a job on them, and checks that it can run there.
+
+    meet the nodes -> judge their answers, and plan -> try storage, ports and GPUs -> check the room
+          ^                        |
+          +-- while nodes or devices are missing
+
+The checks go from causes to effects. Nodes with another version of this package would run other
+code, so they are not tried at all. The result names only the first problem of each check, with
+all the nodes that have it.
+"""
 
 from __future__ import annotations
 
@@ -56,6 +65,8 @@ PASSED = {
 
 @dataclass
 class Survey:
+    """What the nodes of a cluster have answered, and the job's plan on them."""
+
     layout: ClusterLayout | None = None
     """None if the head does not answer, or if no node was asked."""
 
@@ -65,7 +76,8 @@ class Survey:
     warnings: list[str] = field(default_factory=list)
 
     def require(self) -> ClusterLayout:
-        """Raises ConfigError with the first problem, and the first that a restart would meet."""
+        """Return the layout. Raises ConfigError with the first problem, and the first that a
+        restart would meet."""
         found = list(filter(None, self.problems.values()))
         if found:
             raise ConfigError(dict.fromkeys([found[0], min(found, key=is_transient)]))
@@ -83,6 +95,8 @@ class Survey:
 
 
 class Surveyor:
+    """Makes one survey of a cluster. It keeps a probe on each node until that is over."""
+
     def __init__(
         self,
         resolved: Resolved,
@@ -100,7 +114,10 @@ class Surveyor:
         self._joined = 0
 
     async def run(self, wait_s: float, say: Callable[[str], None]) -> Survey:
-        """Waits up to `wait_s` while nodes or devices are missing."""
+        """Meet the nodes, plan the job, and try the nodes' storage, network and GPUs.
+
+        This waits up to `wait_s` while nodes or devices are missing, and tells `say` so once.
+        """
         try:
             survey = await self._wait_for_nodes(wait_s, say)
             if survey.layout is not None:
@@ -113,7 +130,8 @@ class Surveyor:
             await asyncio.gather(*(probe.close() for probe in self._probes.values()))
 
     def _room_problem(self, layout: ClusterLayout) -> str | None:
-        """A lack of room is transient if something shows that devices are absent or taken."""
+        """Say why the job does not fit. That is transient if something shows that devices are
+        absent or taken."""
         problem = layout.room_problem(resuming=self._resuming)
         if problem is None or layout.shortage is None:
             return problem
@@ -126,6 +144,7 @@ class Surveyor:
         return Transient(problem) if may_pass else problem
 
     async def _wait_for_nodes(self, wait_s: float, say: Callable[[str], None]) -> Survey:
+        """Plan the job again as nodes join, until it fits, a problem appears or the time is up."""
         kept, end_s, once = await self._kept_engines(), time.monotonic() + wait_s, Once()
         while True:
             nodes = await self._meet_nodes()
@@ -145,6 +164,8 @@ class Surveyor:
             await asyncio.sleep(POLL_S)
 
     async def _kept_engines(self) -> Nodes:
+        """Return the nodes on which the kept session's engines run, by role. Those that do not
+        answer are left out."""
         found = defaultdict(list)
 
         async def ask(actor: Actor) -> None:
@@ -180,6 +201,8 @@ class Surveyor:
             await asyncio.gather(*map(meet, new))
 
     def _judge(self, nodes: Sequence[Node], kept: Nodes) -> Survey:
+        """Plan the job on the nodes that have answered, and make the checks that need only their
+        answers."""
         excluded = {n.name: n for n in nodes if n.is_among(self._settings.exclude_nodes)}
         kept = {role: [name for name in on if name not in excluded] for role, on in kept.items()}
         nodes = bad_nodes.without_excluded(self._resolved, nodes)
@@ -221,6 +244,7 @@ class Surveyor:
         return Survey(layout, problems, warnings)
 
     async def _try_nodes(self, survey: Survey, layout: ClusterLayout) -> None:
+        """Add the results of the checks that act on the nodes: writing, reading and connecting."""
         resolved, probes = layout.resolved, [self._probes[m.node.id] for m in layout.members]
         try:
             survey.problems["run folder"] = await storage.run_folder_problem(resolved, probes)
@@ -255,6 +279,8 @@ class Surveyor:
         return next(iter(texts(found, REFUSAL)), None)
 
     async def _try_gpus(self, survey: Survey, probes: Sequence[NodeProbe]) -> str | None:
+        """Run the trial of the GPUs on each node, and return the first problem. A warning goes into
+        `survey`."""
         sections, extra_s = self._resolved.sections, host_check.GPU_CHECK_S
         calls = (
             probe.call(host_check.gpu_findings, sections, _offered(probe.node), extra_s=extra_s)
@@ -297,7 +323,10 @@ def _offered(node: Node) -> int:
 
 
 def _head_problem(error: Failed) -> str:
-    """Workers without a token cannot reach a driver that has one, so their actors die too."""
+    """Explain why the head's own probe has failed.
+
+    Workers without a token cannot reach a driver that has one, so their actors die too.
+    """
     if isinstance(error, Silent):
         return Transient(error)
     return (
@@ -317,8 +346,10 @@ def _import_problem(error: Failed) -> str | None:
 
 
 def described(job: Resolved, count: int, planner: Planner | None = None) -> Survey:
-    """A cluster whose nodes, the head among them, each have the visible GPUs and enough CPUs.
-    Raises ConfigError."""
+    """Plan a job on an imagined cluster of `count` nodes, for `check --nodes`.
+
+    Each node, the head among them, has the visible GPUs and enough CPUs. Raises ConfigError.
+    """
     if not 1 <= count <= MAX_NODES:
         raise ConfigError(f"--nodes must be from 1 to {MAX_NODES}, not {count}")
     require_extra("scipy")

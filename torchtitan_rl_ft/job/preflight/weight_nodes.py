@@ -25,8 +25,11 @@ TOO_SMALL_FOR_A_MOVE = "the job can start, but a role that moves there after a f
 
 
 async def findings(job: Resolved, plan: JobPlan, probes: Sequence[NodeProbe]) -> list[Finding]:
-    """A node must have room for its roles in `plan`. Roles can move to any node of `probes`, so one
-    without room for whole versions gets a warning. Raises Failed."""
+    """Check that each node has room for the weights of its roles in `plan`.
+
+    Roles can move to any node of `probes`, so one without room for whole versions gets a warning.
+    Raises Failed.
+    """
     if not plan.publishes_to_memory:
         return []
     whole = NodeCheck.of(job, _parameters(job), identify(job).id)
@@ -55,7 +58,8 @@ def _first(by_node: dict[str, str]) -> list[str]:
 
 
 def _parameters(job: Resolved) -> int:
-    """Of a version. `check` has not fetched a hub model's weights, so it uses their dimensions."""
+    """Count the parameters of a version. `check` has not fetched a hub model's weights, so it uses
+    their dimensions."""
     stored = stored_parameters(model_folder(job))
     if stored:
         return stored

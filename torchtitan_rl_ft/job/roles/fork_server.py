@@ -53,7 +53,8 @@ def client(
     events: EventSink,
     inherited: server.OwnServer | None = None,
 ) -> ForkServer:
-    """A server for trainers that start with `env`."""
+    """Return the handle that starts a server for trainers with `env`. Its problems become warnings,
+    since trainers can start without it."""
 
     def warn(problem: str) -> None:
         with contextlib.suppress(OSError):  # a full disk
@@ -63,6 +64,8 @@ def client(
 
 
 def preload() -> None:
+    """Import the trainers' libraries in the server, without starting a thread or initializing CUDA,
+    which a fork would not survive."""
     from torchtitan_rl_ft.trainer import entry
 
     given = {key: os.environ[key] for key in FORK_SAFE_IMPORTS if key in os.environ}
@@ -75,7 +78,8 @@ def preload() -> None:
 
 
 def _model_imports() -> tuple[str, ...]:
-    """Not the family's own module: its optional kernels may initialize CUDA."""
+    """Name the modules of transformers that a wrapped family needs. The family's own module is left
+    out, because its optional kernels may initialize CUDA."""
     with contextlib.suppress(
         KeyError, ConfigError, ModelConfigError, OSError
     ):  # trainers report it

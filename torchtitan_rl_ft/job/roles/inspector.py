@@ -66,6 +66,7 @@ def main(resolved: Resolved) -> int:
 
 
 async def _run(resolved: Resolved, nodes: NodeCalls, events: EventLog) -> int:
+    """Listen, register the address, and wait for a signal."""
     folder, stop = resolved.run_folder, asyncio.Event()
     for signum in (signal.SIGTERM, signal.SIGINT):
         asyncio.get_running_loop().add_signal_handler(signum, stop.set)
@@ -82,6 +83,8 @@ async def _run(resolved: Resolved, nodes: NodeCalls, events: EventLog) -> int:
 
 
 def routes(resolved: Resolved, nodes: NodeCalls | None = None) -> list[web.RouteDef]:
+    """Return the routes that this module's docstring lists. `nodes` reaches the ranks on other
+    hosts."""
     folder, call = resolved.run_folder, (nodes or NodeCalls()).call
 
     async def phases(request: web.Request) -> web.StreamResponse:
@@ -129,7 +132,8 @@ def _identity(record: PhaseRecord, node: str) -> dict[str, Any]:
 
 
 def phases_of(resolved: Resolved) -> list[dict[str, Any]]:
-    """The phases of all watched processes."""
+    """Describe each watched process: its phase, how long it has been in it, and the limit that the
+    hang detector applies."""
     learned = Learned.read(resolved)
     limits, learned_s = job_limits(resolved, learned.finished), learned.limits_s
     allowed_s = resolved.sections.recovery.allowed_stall_s
@@ -160,6 +164,7 @@ def phases_of(resolved: Resolved) -> list[dict[str, Any]]:
 
 
 def _rank(folder: RunFolder, name: str) -> tuple[PhaseRecord, str]:
+    """Find a rank's record and node by its name. Raises RequestError with the names that exist."""
     ranks = {rank_name(r): (r, node) for r, node in _watched(folder) if r.rank.isdigit()}
     if name not in ranks:
         raise RequestError(404, f"rank is one of {', '.join(sorted(ranks)) or '(no rank is up)'}")

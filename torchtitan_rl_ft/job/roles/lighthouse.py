@@ -1,4 +1,8 @@
-"""The lighthouse role: torchft's quorum server, with the run's timings."""
+"""The lighthouse role: torchft's quorum server, with the run's timings.
+
+Trainers renew leases, and this process sends torchft a heartbeat for each group whose lease holds
+(supervisor/lease_heartbeats.py). It comes back at its former port after a restart.
+"""
 
 from __future__ import annotations
 

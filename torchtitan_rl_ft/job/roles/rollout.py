@@ -1,4 +1,8 @@
-"""The rollout role: builds the rollout loop, the journal and the ledger in one process."""
+"""The rollout role: builds the rollout loop, the journal and the ledger in one process.
+
+This file only connects the parts. `rollout/loop.py` generates the batches, and `journal/ledger.py`
+answers the trainers. A job that trains on dumps gets a `DumpReplay` in place of the loop.
+"""
 
 from __future__ import annotations
 
@@ -134,7 +138,8 @@ def main(resolved: Resolved) -> int:
 
 
 async def _interruptible(resolved: Resolved, folder: RunFolder, events: EventLog) -> int:
-    """SIGTERM and SIGINT end the role at once; what is accepted is in the journal."""
+    """Run the role until SIGTERM or SIGINT, which end it at once. All that it has accepted is in
+    the journal."""
     task = asyncio.ensure_future(_run(resolved, folder, events))
     for signum in (signal.SIGTERM, signal.SIGINT):
         asyncio.get_running_loop().add_signal_handler(signum, task.cancel)
@@ -147,6 +152,11 @@ async def _interruptible(resolved: Resolved, folder: RunFolder, events: EventLog
 
 
 async def _run(resolved: Resolved, folder: RunFolder, events: EventLog) -> int:
+    """Load the user's code, open the journal, serve the ledger and drive the loop to its end.
+
+    The address is registered last, so that trainers meet only a ledger that is ready. Returns the
+    exit code.
+    """
     sections = resolved.sections
     plan = JobPlan.of(sections)
     codec = load_codec(resolved, model_folder(resolved))
@@ -246,6 +256,7 @@ async def _run(resolved: Resolved, folder: RunFolder, events: EventLog) -> int:
 
 
 async def _drive(driver: RolloutLoop | DumpReplay, ledger: Ledger, folder: RunFolder) -> None:
+    """Run the loop. Under a supervisor, an error that a restart would repeat ends the whole job."""
     if not is_supervised():  # no supervisor
         return await driver.run()
     watching = asyncio.create_task(stop_trainers_when_fatal(folder, ledger))
@@ -259,7 +270,8 @@ async def _drive(driver: RolloutLoop | DumpReplay, ledger: Ledger, folder: RunFo
 
 
 async def _after_preemption(ledger: Ledger) -> None:
-    """Ends a loop that waits for a serving role which the signal has ended."""
+    """Return shortly after the trainers have left, to end a loop that waits for a serving role
+    which the signal has ended."""
     while not (ledger.exit_asked and ledger.outcome):
         await ledger.changed(_LOOP_END_S)
     await asyncio.sleep(_LOOP_END_S)
@@ -281,6 +293,7 @@ def _journal(resolved: Resolved, events: EventLog) -> Journal:
 def _ledger(
     resolved: Resolved, journal: Journal, evaluations: EvaluationLog, events: EventLog
 ) -> Ledger:
+    """Build the ledger from the job's keys."""
     sections, folder = resolved.sections, resolved.run_folder
     plan = JobPlan.of(sections)
     crosses_nodes = plan.on_cluster and plan.publishes_to_memory
@@ -316,6 +329,8 @@ def _ledger(
 
 
 class _Plugins(NamedTuple):
+    """The user's code and data, loaded and checked."""
+
     source: DataSource
     scorer: Scorer
     held_out: list[EvaluationSet]
@@ -329,7 +344,15 @@ async def _load_plugins(
     stack: contextlib.AsyncExitStack,
     step: Callable[[], int],
 ) -> _Plugins:
-    """Load the user's code; `stack` closes it. Raises ConfigError."""
+    """Open the data, check it and the reward, and start the workers of the rewards and the
+    environment.
+
+    Args:
+        stack: Closes the workers.
+        step: Returns the step that the user's code is told.
+
+    Raises ConfigError.
+    """
 
     def warn(cause: str) -> None:
         ev.emit(events, ev.Warn, cause=cause)
@@ -375,6 +398,7 @@ def _trains_on(job: Resolved) -> bool:
 def _evaluations(
     resolved: Resolved, journal: Journal, plugged: _Plugins | None, events: EventLog
 ) -> EvaluationLog:
+    """Open the log that says when an evaluation is due, and warn if it begins a new series."""
     sections, folder, steps = resolved.sections, resolved.run_folder, resolved.get("training.steps")
     if not (plugged and plugged.held_out):
         return EvaluationLog(folder, journal, 0, steps)
@@ -394,7 +418,8 @@ def _evaluations(
 def _loop(
     resolved: Resolved, context: RolloutContext, plugged: _Plugins, evaluations: EvaluationLog
 ) -> RolloutLoop:
-    """Raises ConfigError if the journal belongs to another data source."""
+    """Connect the parts of the rollout loop. Raises ConfigError if the journal belongs to another
+    data source."""
     settings = dump_settings(resolved)
     dumps = DumpWriter(context, settings) if settings is not None else None
     batches = BatchBuilder(context, batches_of(resolved), evaluations, dumps)
@@ -427,6 +452,7 @@ async def _linger(ledger: Ledger, resolved: Resolved) -> None:
     folder, timeout_s = resolved.run_folder, resolved.sections.recovery.batch_wait_timeout_s
 
     def awaited() -> list[str]:
+        """Return the phases of the trainers for which the role still waits."""
         phases = [m["phase"] for m in ledger.status()["members"] if m["alive"]]
         if not (ledger.exit_asked and is_supervised()):
             return phases
@@ -446,6 +472,7 @@ async def _linger(ledger: Ledger, resolved: Resolved) -> None:
 
 
 def _exit_code(ledger: Ledger) -> int:
+    """Turn the ledger's outcome into the role's exit code, and print the reason of a failure."""
     outcome = ledger.outcome
     assert outcome is not None
     if outcome.kind == "failed":
@@ -457,6 +484,8 @@ def _exit_code(ledger: Ledger) -> int:
 def _engine_profiles(
     resolved: Resolved, client: ServingClient, ledger: Ledger, events: EventLog
 ) -> ProfileSchedule | None:
+    """Return the schedule on which the engines are profiled, or None if the job does not ask for
+    that."""
     observing = resolved.sections.observability
     if not observing.profile_engines:
         return None

@@ -1,4 +1,9 @@
-"""The serving role: engines, policy versions, routing."""
+"""The serving role: runs the engines, numbers the policy's versions, and routes requests.
+
+This file connects `serving/service.py` with the session that it belongs to. The process may outlive
+its job. A later job then claims it, and it moves its events, heartbeats and versions to that job's
+run folder.
+"""
 
 from __future__ import annotations
 
@@ -154,8 +159,11 @@ def _problem(sections: Sections, commands: SGLangCommands) -> str | None:
 
 
 async def _serve(resolved: Resolved, commands: SGLangCommands, events: EventLog) -> int:
-    """Raises PoolFailed, SidecarFailed, VersionsCorrupt, RecordsCorrupt, GateUnusable,
-    NotOwner, SessionBusy, SessionUnreadable, OSError."""
+    """Take the session, start or adopt its engines, and serve until the role must stop.
+
+    Raises PoolFailed, SidecarFailed, VersionsCorrupt, RecordsCorrupt, GateUnusable, NotOwner,
+    SessionBusy, SessionUnreadable, OSError.
+    """
     sections, folder = resolved.sections, resolved.run_folder
     stop = asyncio.Event()
     for signum in _stop_signals(resolved):
@@ -213,6 +221,7 @@ async def _serve(resolved: Resolved, commands: SGLangCommands, events: EventLog)
         ownership.on_handover = service.lending.reclaim
 
         async def serve(claim: Claim) -> None:
+            """Switch to a job that has taken the session over, possibly in another run folder."""
             run = RunFolder(claim.owner.run_folder)
             os.environ[BOARD_ENV] = str(Board.of(run.path).path)
             pause.follow(Board.of(run.path))
@@ -295,7 +304,8 @@ async def _take(session: SessionFolder, stack: contextlib.AsyncExitStack) -> Non
 
 
 def server_setup(resolved: Resolved, session: SessionFolder) -> ServerSetup | None:
-    """None: policies come over the file system alone."""
+    """Return what the weight servers start with, or None if versions come over the file system
+    alone."""
     if resolved.sections.rollout.weight_transport != "memory":
         return None
     secret = resolved.run_folder.secret()
@@ -319,12 +329,14 @@ def _guardian(session: SessionFolder) -> ProcessId:
 
 
 def hold_memory(setup: ServerSetup | None, session: SessionFolder) -> None:
-    """Have it removed with the session."""
+    """Record the weight servers' shared memory in the session, so that it is removed with the
+    session."""
     if setup is not None:
         session.hold_memory(setup.memory)
 
 
 def _by_hand() -> bool:
+    """Whether the role was started with `--role`, and so has no supervisor."""
     return Owner.from_environment() is None
 
 
@@ -366,8 +378,11 @@ async def _until_stopped(
 
 
 def with_scaled_limits(resolved: Resolved) -> Resolved:
-    """The job as serving runs it. Values that were set stay as they are. The result must not
-    identify a session, which compares these keys between jobs."""
+    """Return the job as serving runs it, with time limits that grow with the model's size.
+
+    Values that were set stay as they are. The result must not identify a session, which compares
+    these keys between jobs.
+    """
     largest = stored_parameters(model_folder(resolved)) * ITEM_BYTES[trained_dtype(resolved)]
     for key in load_schema().marked(GROWS_WITH_MODEL):
         if not resolved.is_set(key):

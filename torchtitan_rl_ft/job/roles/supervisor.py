@@ -1,7 +1,15 @@
-"""The supervisor role, `torchtitan run`: runs the roles of a job, and prints progress and a
-summary.
+"""The supervisor role, `torchtitan run`: runs a job's roles, and prints progress and a summary.
 
-All of its state can be rebuilt from the run folder.
+    checks that need no lock      cli/dispatch.py, before this module is imported
+    download from the mirror      only if that is further on than the folder
+    lock the run folder
+    the other checks              preflight/startup.py
+    upgrade and prepare it        setup.py
+    run the roles                 supervisor/job_supervisor.py, beside the hang detector
+    last upload, and summary
+
+The supervisor keeps no state of its own that the run folder lacks. So if it is killed, the same
+command resumes the run.
 """
 
 from __future__ import annotations
@@ -83,9 +91,12 @@ def main(
     check: Callable[[], Start] | None = None,
     early: EarlyStart | None = None,
 ) -> int:
-    """Run the job to its end, and return the exit code. `checked` comes from the earlier checks,
-    and `check` repeats them after the storage has failed, or after a download. `early` becomes
-    the serving role.
+    """Run the job to its end, and return the exit code.
+
+    Args:
+        checked: The result of the checks that need no lock. None if the storage was failing.
+        check: Repeats those checks after the storage has failed, or after a download.
+        early: The process that becomes the serving role, if it has been started ahead.
 
     Raises ConfigError, before anything starts, if the run folder does not allow a start.
     """
@@ -96,6 +107,7 @@ def main(
         return check() if check else Start(resolved, Command.RUN)
 
     def attempt() -> int:
+        """Try one start. `StorageWatch` calls this again if the storage fails meanwhile."""
         nonlocal checked
         start, checked = checked or check_again(), None
         if start.downloads or is_due(resolved.run_folder):
@@ -118,7 +130,8 @@ def main(
 def _prepare_and_run(
     checked: Start, notifier: Notifier, storage: StorageWatch, early: EarlyStart | None
 ) -> int:
-    """Raises ConfigError, OSError."""
+    """Lock the run folder, make the remaining checks, prepare the folder and run the roles. Raises
+    ConfigError, OSError."""
     resolved, warnings = checked.job, checked.warnings
     folder, wait = resolved.run_folder, resolved.sections.recovery.auto_continue_train
     with run_lock.exclusive(folder, wait=wait), contextlib.ExitStack() as stack:
@@ -144,6 +157,7 @@ def _prepare_and_run(
 
 
 def _report_complete(resolved: Resolved, notifier: Notifier) -> int:
+    """End a job that has nothing to do as if it had just completed its run."""
     notifier.set_outcome(ExitCode.DONE, "complete")
     caller.report(was_complete=True)
     _report(resolved, JobOutcome(ExitCode.DONE, "complete"))
@@ -219,6 +233,11 @@ async def _supervise(
     notifier: Notifier,
     storage: StorageWatch,
 ) -> JobOutcome:
+    """Run the roles beside the hang detector, the console and the mirror, and return how the job
+    has ended.
+
+    The last upload comes after the roles have exited, and may still change the outcome.
+    """
     clock.watch()  # not `clock.run`: this loop has to end a pause that lasts too long
     sections, folder = resolved.sections, resolved.run_folder
     plan, recovery = JobPlan.of(sections), sections.recovery
@@ -278,7 +297,7 @@ async def _supervise(
 def _fork_server(
     resolved: Resolved, specs: Sequence[RoleSpec], env: Mapping[str, str], events: EventLog
 ) -> ForkServer | None:
-    """Returns None if it is turned off, or if no trainer could use it."""
+    """Return the trainers' fork server, or None if it is turned off or no trainer could use it."""
     folder, name = resolved.run_folder, FORK_SERVER_LOGS
     trainers = [s for s in specs if s.kind is RoleKind.WORKER and runs_module(s.argv)]
     if not (trainers and resolved.sections.recovery.fork_server):
@@ -299,6 +318,7 @@ def _lender(resolved: Resolved) -> RoleClient | None:
 
 
 def _report(resolved: Resolved, outcome: JobOutcome) -> None:
+    """Print the run's summary, and the cause of any end but success."""
     folder = resolved.run_folder
     with unless_storage_fails():
         summary = summary_of(resolved, f"{outcome.cause} (exit code {outcome.exit_code:d})")
@@ -315,6 +335,7 @@ def _report(resolved: Resolved, outcome: JobOutcome) -> None:
 
 
 def _save_curve(folder: RunFolder, summary: Summary) -> None:
+    """Draw the rewards into `reward.png`. A failure is only a warning."""
     if summary.rewards:
         path = folder.path / "reward.png"
         try:

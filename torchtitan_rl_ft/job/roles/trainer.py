@@ -139,6 +139,7 @@ def local_ranks(group: Mapping[str, str]) -> range:
 
 
 def rank_env(group: Mapping[str, str], rank: int) -> dict[str, str]:
+    """Add the numbers of one rank to its group's environment."""
     return {**group, "RANK": str(rank), "LOCAL_RANK": str(local_ranks(group).index(rank))}
 
 
@@ -199,6 +200,7 @@ def main(resolved: Resolved) -> int:
 
 
 async def _launch(group: RankGroup, detector: HangDetector | None, forks: ForkServer | None) -> int:
+    """Run the ranks, with their fork server and hang detector in the background."""
     clock.watch()
     tasks = [
         asyncio.create_task(helper.run()) for helper in (forks, detector) if helper is not None
@@ -221,7 +223,7 @@ def _events(folder: RunFolder, name: str) -> EventLog:
 def _regrouping(
     folder: RunFolder, name: str, recovery: RecoverySection, events: EventLog
 ) -> Regrouping | None:
-    """Returns None if the death of a rank ends its group."""
+    """Return what restarts a dead rank alone, or None if the death of a rank ends its group."""
     if not recovery.inprocess_restart:
         return None
     limits = RestartLimits(recovery.role_max_restarts, recovery.role_restart_window_s)
@@ -229,6 +231,8 @@ def _regrouping(
 
 
 def _drop_torchft_variables(folder: RunFolder, name: str) -> None:
+    """Remove torchft's own variables from the environment, with a warning, because they would
+    override the job's keys."""
     stale = library_env.torchft_overrides(os.environ)
     if not stale:
         return
@@ -244,12 +248,15 @@ def _drop_torchft_variables(folder: RunFolder, name: str) -> None:
 
 
 def _lighthouse_url(folder: RunFolder) -> str:
+    """Return the lighthouse that the environment names, or else wait for the run's. Raises
+    RoleMissing."""
     given = os.environ.get(LIGHTHOUSE_ENV)
     return given or wait_for_role(folder, "lighthouse", ROLE_WAIT_TIMEOUT_S)
 
 
 class RankGroup:
-    """The ranks of one group on this host."""
+    """Starts the ranks of one group on this host, passes signals on to them, and ends all when one
+    fails."""
 
     def __init__(
         self,
@@ -298,6 +305,7 @@ class RankGroup:
         return ExitCode.REQUEUE if left else ExitCode.DONE
 
     async def _start(self, place: Place, rank: int, extra_env: Mapping[str, str]) -> None:
+        """Start one rank, with a log of its own. This waits while the storage fails."""
         log = self._folder.log_file(f"{self._name}.{rank}", start_count(self._env))
         spec = ProcessSpec(self._command, {**rank_env(self._env, rank), **extra_env}, log)
         self._ranks[rank] = await pause.patiently_async(
@@ -305,7 +313,10 @@ class RankGroup:
         )
 
     async def _first_failure(self, place: Place, stop: asyncio.Event) -> int | None:
-        """Return the group's exit code once it has failed, or None once all ranks have finished."""
+        """Wait for the ranks, and restart a dead one alone where that is allowed.
+
+        Returns the group's exit code once it has failed, or None once all ranks have finished.
+        """
         finished: set[int] = set()
         lost: dict[int, int] = {}  # return codes of the ranks that wait for their restart
         while len(finished) < len(self._ranks):
@@ -344,6 +355,7 @@ class RankGroup:
         return None
 
     def _ask_to_exit(self, signum: signal.Signals) -> None:
+        """Pass a signal on as SIGTERM, on which the ranks leave or save at a step boundary."""
         if signum == signal.SIGHUP:
             leave_readers()
         self.received.add(signum)

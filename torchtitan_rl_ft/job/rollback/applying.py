@@ -98,7 +98,10 @@ def kept_session(job: Resolved) -> Session | None:
 
 
 def roll_back(job: Resolved, target: Target) -> None:
-    """The caller holds `stopped`. Raises JournalError, OSError, VersionsCorrupt."""
+    """Take a run back to `target` in its own folder, and end its kept session.
+
+    The caller holds `stopped`. Raises JournalError, OSError, VersionsCorrupt.
+    """
     folder, intent = job.run_folder, Intent.of(target)
     VersionStore(folder.weights)  # whatever is damaged must fail before the decision
     with open_journal(folder) as journal:
@@ -128,11 +131,17 @@ def finish_interrupted(folder: RunFolder) -> int | None:
 
 
 def open_journal(folder: RunFolder) -> Journal:
+    """Open a stopped run's journal for writing. Its events are dropped, because no job is there to
+    own them."""
     shared = mount_of(folder.path).on_network
     return Journal.open(folder.journal, events=EventList(), exclusive=shared)
 
 
 def apply(job: Resolved, journal: Journal, intent: Intent) -> None:
+    """Discard the journal's entries, the files and the log lines after the intent's step.
+
+    Every action can be repeated. The last one removes `rollback.json`, which lets jobs start again.
+    """
     folder, step = job.run_folder, intent.step
     reason = f"rolled back from step {intent.tip} to {step}"
     again = set(journal.discard_after(step, reason=reason, member=ev.ROLLBACK, stopped=True).groups)
@@ -150,6 +159,7 @@ def apply(job: Resolved, journal: Journal, intent: Intent) -> None:
 
 
 def _log(folder: RunFolder, intent: Intent, reason: str) -> None:
+    """Append the rollback to the event log, unless an interrupted attempt has done so."""
     write_waiting(Board.of(folder.path), folder.events)
     data = {"checkpoint_step": intent.checkpoint_step, "at_wall_s": intent.wall_s}
     event = after_last_event(folder, ev.ROLLBACK, Kind.DISCARD, ev.ROLLBACK)
@@ -167,6 +177,7 @@ def after_last_event(folder: RunFolder, name: str, kind: Kind, phase: str) -> Ev
 
 
 def append_event(folder: RunFolder, event: Event) -> None:
+    """Add one event to a stopped run's log, durably."""
     log = EventLog(folder.events, run=event.run, role=event.role, name=event.name)
     with contextlib.closing(log):
         log.append(event)

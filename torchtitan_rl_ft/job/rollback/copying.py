@@ -84,7 +84,8 @@ def logs_of(run: RunFolder) -> list[Path]:
 
 
 def require_unused(job: Resolved, new: RunFolder) -> None:
-    """Raises ConfigError, OSError."""
+    """Refuse a folder for the copy that is not empty, or that lies inside the original. Raises
+    ConfigError, OSError."""
     run = job.run_folder.path
     for taken in (run, (run / job.get(homes.CHECKPOINTS)).resolve()):
         if new.path.is_relative_to(taken):
@@ -107,8 +108,11 @@ def self_contained(job: Resolved) -> Resolved:
 def copy_into(
     job: Resolved, target: Target, new: RunFolder, fetch: Callable[[Path], None] | None
 ) -> None:
-    """`new` appears whole or not at all. `fetch` puts the checkpoint, if the run lacks it, into a
-    folder. Raises like `roll_back`, and ConfigError."""
+    """Make `new` a run that continues after `target`, and leave the original as it is.
+
+    `new` appears whole or not at all. `fetch` puts the checkpoint, if the run lacks it, into a
+    folder. Raises like `roll_back`, and ConfigError.
+    """
     original = homes.Home.of(job)
     original.copied = True
     former = [*homes.former_homes(job.run_folder), original]
@@ -149,4 +153,5 @@ def copy_into(
 
 
 def _in(job: Resolved, folder: Path) -> Resolved:
+    """Return the job with another run folder."""
     return job.with_choice("job.dump_folder", str(folder), "torchtitan rollback --into")

@@ -31,6 +31,8 @@ TRASH = ".discarded"
 
 
 class StepFile(NamedTuple):
+    """A file or folder that belongs to one step. `kind` is what the user is told that it is."""
+
     kind: str
     step: int
     path: Path
@@ -72,11 +74,15 @@ def _step_of_export(path: Path) -> int | None:
 
 
 def _replaced_exports(run: RunFolder) -> list[Path]:
+    """Return the exports that a job replaces in place: the final and the best model, and their
+    adapters."""
     models = [run.export, run.export_best]
     return [*models, *map(adapters.beside, models)]
 
 
 def _numbered(job: Resolved) -> list[tuple[str, Path, str]]:
+    """Return each kind of output that has its step in its name, with its folder and a pattern for
+    that name."""
     run, version = job.run_folder, r"step-(\d+)-[0-9a-z]{1,8}(-\w+)?"
     checkpoints = run.path / job.get("checkpoint.folder")
     return [
@@ -91,7 +97,8 @@ def _numbered(job: Resolved) -> list[tuple[str, Path, str]]:
 
 
 def remove_after(job: Resolved, step: int, sealed: int) -> None:
-    """Raises OSError."""
+    """Remove the outputs of all steps after `step`, and the views that cover them. Raises
+    OSError."""
     run = job.run_folder
     folders = {run.path, run.plugins, *(folder for _, folder, _ in _numbered(job))}
     for folder in folders:
@@ -115,6 +122,7 @@ def remove_after(job: Resolved, step: int, sealed: int) -> None:
 
 
 def _show_evaluation(run: RunFolder, step: int | None) -> None:
+    """Make the evaluation of `step` the run's latest, or leave it without one."""
     run.latest_evaluation.unlink(missing_ok=True)
     if step is not None:
         shutil.copyfile(run.evaluation(step), run.latest_evaluation)

@@ -1,4 +1,9 @@
-"""Finds and verifies what a run needs to continue after a step. Nothing is written."""
+"""Finds and verifies what a run needs to continue after a step. Nothing is written.
+
+A step can be reached if it has a checkpoint, or if an earlier checkpoint and all batches from
+there to the step are intact. The next job then trains those batches again. The initial model
+counts as the checkpoint of step 0.
+"""
 
 from __future__ import annotations
 
@@ -27,6 +32,8 @@ _INITIAL = CheckpointRef(0, GENESIS, "")
 
 @dataclass(frozen=True)
 class Target:
+    """What a run needs to continue after `step`: a checkpoint, and the batches from there on."""
+
     step: int
     base: CheckpointRef
     """The next job loads it, and trains the batches up to `step`. Step 0 is the initial model."""
@@ -45,8 +52,12 @@ class Target:
 
 
 def find_target(job: Resolved, step: int, mirrored: Collection[CheckpointRef] = ()) -> Target:
-    """The caller can fetch the `mirrored` checkpoints. Raises ConfigError, which names the steps
-    that are possible, JournalError and OSError."""
+    """Find the newest checkpoint from which the run can reach `step`, and verify it and the batches
+    between.
+
+    The caller can fetch the `mirrored` checkpoints. Raises ConfigError, which names the steps that
+    are possible, JournalError and OSError.
+    """
 
     def why_not(base: CheckpointRef, thorough: bool = False) -> str | None:
         return None if base in mirrored else _why_not_loadable(base, thorough)
@@ -56,6 +67,8 @@ def find_target(job: Resolved, step: int, mirrored: Collection[CheckpointRef] = 
         tip, freed = reach.tip, reach.freed_through
 
         def steps_from(base: CheckpointRef) -> range:
+            """Return the steps that can be reached from a checkpoint. A freed batch cannot be
+            trained again."""
             return range(base.step, (tip if base.step >= freed else base.step) + 1)
 
         bases = {base: steps_from(base) for base in [*_checkpoints(job, reach, mirrored), _INITIAL]}
@@ -102,12 +115,12 @@ def latest_target(job: Resolved, reach: Reach, damaged: Collection[str] = ()) ->
 def loadable_checkpoints(
     job: Resolved, reach: Reach, damaged: Collection[str]
 ) -> Iterator[CheckpointRef]:
-    """Newest first. Raises OSError."""
+    """Yield the checkpoints that a job could resume from, newest first. Raises OSError."""
     return (c for c in _checkpoints(job, reach) if not (c.path in damaged or _why_not_loadable(c)))
 
 
 def spans(steps: Iterable[int]) -> str:
-    """For example "0, 20, 40 to 57"."""
+    """Write steps as ranges, for example "0, 20, 40 to 57"."""
     texts = []
     for _, run in itertools.groupby(enumerate(sorted(set(steps))), lambda x: x[1] - x[0]):
         first, *others = (step for _, step in run)
@@ -132,6 +145,8 @@ def _checkpoints(
 
 
 def _why_not_loadable(checkpoint: CheckpointRef, thorough: bool = False) -> str | None:
+    """Say why a job cannot resume from a checkpoint, or return None. If `thorough`, its files are
+    read and verified."""
     if checkpoint == _INITIAL:
         return None
     path = Path(checkpoint.path)

@@ -30,6 +30,7 @@ def allowed_s(stored: Mapping[str, Any], users: Collection[str]) -> float:
 
 
 def _limits_s(stored: Mapping[str, Any], users: Collection[str]) -> Iterator[float]:
+    """Yield each limit that the user had set, and that applied to the run."""
     keys = [SILENCE, "rollout.install_timeout_s"]
     if not stored["recovery.calc_ft_timeouts"]:
         keys.append(PHASE)

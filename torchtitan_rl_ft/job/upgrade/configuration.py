@@ -44,7 +44,10 @@ _KEPT_BY_A_RELEASE = re.compile(
 
 
 def upgraded(data: dict[str, Any], path: Path) -> dict[str, Any]:
-    """`data` is the content of the file `path`. Raises ValueError if it is damaged."""
+    """Return a stored configuration as this release would have written it.
+
+    `data` is the content of the file `path`. Raises ValueError if it is damaged.
+    """
     try:
         stored = {f"{s}.{k}": v for s, keys in data["values"].items() for k, v in keys.items()}
         texts = data["origins"].items()
@@ -81,12 +84,17 @@ def later_keys() -> dict[str, Any]:
 
 
 class _Stored(dict[str, Any]):
+    """A run's stored values, which falls back on `later_keys` for a key that its release lacked."""
+
     def __missing__(self, key: str) -> Any:
         return later_keys()[key]
 
 
 def _with_todays_keys(stored: dict[str, Any], origins: dict[str, Origin]) -> Values:
-    """Also updates `origins`. Nothing is known about the history of another package's keys."""
+    """Return the run's values under today's keys, with added, merged and removed keys applied.
+
+    This also updates `origins`. Nothing is known about the history of another package's keys.
+    """
     had = _Stored(stored)
     found = later_keys() | {k: value(had) for k, value in tables.ADDED.items() if k not in had}
     found |= stored
@@ -116,7 +124,8 @@ def _with_todays_keys(stored: dict[str, Any], origins: dict[str, Origin]) -> Val
 
 
 def _translate_plugins(values: Values, origins: dict[str, Origin]) -> None:
-    """The user cannot write the stored name any more, so the run keeps the new one."""
+    """Rename the plug-ins that have moved. The user cannot write the stored name any more, so the
+    run keeps the new one."""
     for path, key, table in marked_values(values, PLUGIN):
         specs = reward_specs(table[key.name])
         new = list(map(translated, specs))

@@ -18,6 +18,8 @@ from torchtitan_rl_ft.task.data.records import DataFile, ReadOptions
 
 
 def find_header(file: DataFile, head: str, options: ReadOptions) -> Header:
+    """Choose the header and the delimiter among the first 50 lines. A line that names a prompt
+    column wins."""
     csv.field_size_limit(max(csv.field_size_limit(), options.max_row_bytes, len(head)))
     lines = head.split("\n", 50)[:50]
     delimiters = "\t,;|" if ".tsv" in file.path.suffixes else ",\t;|"
@@ -39,6 +41,7 @@ def find_header(file: DataFile, head: str, options: ReadOptions) -> Header:
 
 
 def _first_table_line(candidates: list[Header]) -> Header:
+    """Guess the header of a file without a known column name, and skip a title above it."""
     lines = [h for h in candidates if h.width and not h.cells[0].startswith(("# ", "```"))]
     if not lines:
         return candidates[0]
@@ -55,9 +58,12 @@ def _first_table_line(candidates: list[Header]) -> Header:
 
 
 def _has_rows_above(head: str, header: Header) -> bool:
+    """Whether a line above the candidate is at least as full, so that the candidate is itself a
+    row."""
     above = csv.reader(islice(io.StringIO(head), header.line - 1), delimiter=header.delimiter)
     return any(sum(map(bool, cells)) >= sum(map(bool, header.cells)) for cells in above)
 
 
 def _plain(header: Header) -> bool:
+    """Whether every cell looks like a column's name: at most two words."""
     return all(re.fullmatch(r"(\w+( \w+)?)?", cell) for cell in header.cells)

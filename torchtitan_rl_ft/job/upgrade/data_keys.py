@@ -19,7 +19,10 @@ _IMAGES = {"0.3": "none", "0.4": "all", "0.5": "auto"}
 
 
 def explicit_keys(job: Resolved, stored: Container[str], folder: Path) -> dict[str, Any]:
-    """`job` is the last one of the run in `folder`, and `stored` has the keys that it knew."""
+    """Return the keys that make today's reader treat the data's images as the run did.
+
+    `job` is the last one of the run in `folder`, and `stored` has the keys that it knew.
+    """
     if not job.sections.data.path or "data.images" in stored:
         return {}
     run = RunFolder(folder)
@@ -34,6 +37,7 @@ def explicit_keys(job: Resolved, stored: Container[str], folder: Path) -> dict[s
 
 
 def _images(cursor: dict[str, Any], stored: Container[str], run: RunFolder) -> str:
+    """Work out the run's `data.images` from its position in the data, or else from its release."""
     if "images" in cursor:  # the upgrade is repeated
         return cursor["images"]
     if "image_rule" in cursor:

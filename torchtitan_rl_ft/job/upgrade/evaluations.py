@@ -23,7 +23,8 @@ from torchtitan_rl_ft.task.plugins.typed_json import plain
 
 
 def leave_note(job: Resolved) -> None:
-    """Raises OSError."""
+    """Note what the run's digests were computed from, while its configuration still says so. Raises
+    OSError."""
     run = job.run_folder
     listed, exists = series.read_object(run.path / series.FILE), (run.path / series.FILE).exists()
     is_damaged = exists and "digests" not in listed
@@ -66,6 +67,8 @@ def continued_series(
 
 
 def _is_unchanged(note: dict[str, Any], job: Resolved, prompts: Sequence[Prompt]) -> bool:
+    """Whether a job evaluates as the run of 0.1.0 did, which stored no digest: with its code,
+    settings and prompts."""
     old, rewards = note["unlisted"], note["rewards"]
     is_users = not all(loading.is_built_in(PluginSpec.parse(spec)) for spec in rewards)
     if is_users and old["code"] not in (None, loading.fingerprint([*rewards, old["filter"]])):

@@ -10,5 +10,6 @@ from torchtitan_rl_ft.weights.export.writer import run_digest
 
 
 def digest_of_run(record: Mapping[str, Any]) -> str | None:
+    """Return the digest by which today's records name a run, for a record that has its path."""
     path = record.get("run")
     return run_digest(Path(path)) if isinstance(path, str) else None

@@ -28,7 +28,8 @@ it."""
 
 
 def is_due(run: RunFolder) -> bool:
-    """Raises OSError, and ConfigError if the run's format is newer."""
+    """Whether the folder holds a run of an earlier format. Raises OSError, and ConfigError if its
+    format is newer."""
     try:
         return stored.as_stored(run.resolved_config)["format"] < FORMAT
     except (FileNotFoundError, NotADirectoryError, ValueError):  # its readers report damage
@@ -36,7 +37,8 @@ def is_due(run: RunFolder) -> bool:
 
 
 def upgrade(run: RunFolder) -> None:
-    """The caller holds the run folder's lock. Raises ConfigError, OSError."""
+    """Convert the run in place, if that is due. The caller holds the run folder's lock. Raises
+    ConfigError, OSError."""
     if not is_due(run):
         return
     job = Resolved.read(run.path, only_to_look=True)

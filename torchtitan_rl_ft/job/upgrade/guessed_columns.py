@@ -26,10 +26,13 @@ _TARGET = re.compile(
 
 
 def first_answer(columns: Columns, found: list[str]) -> str:
+    """Choose the first candidate for the answer that has any values."""
     return next(filter(columns.has_values, found), found[0])
 
 
 class Guesser(LayoutFinder):
+    """Finds one layout for all files of a data set."""
+
     @staticmethod
     def parts(files: int) -> list[range]:
         return [range(files)]

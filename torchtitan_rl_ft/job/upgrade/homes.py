@@ -20,8 +20,11 @@ _COPY_SUFFIX = re.compile(r"(-copy-[0-9a-f]{8})+$")
 
 
 def homes_of(data: dict[str, Any], job: Resolved, folder: Path) -> Any:
-    """`data` is the stored configuration of `job`, which is now in `folder`. Raises OSError if the
-    storage fails."""
+    """Return the list of the folders that a run has been in, as today's configuration stores it.
+
+    `data` is the stored configuration of `job`, which is now in `folder`. Raises OSError if the
+    storage fails.
+    """
     if "homes" not in data:
         named = Path(job.sections.job.dump_folder)
         last = named.resolve() if named.is_absolute() else _folder_in_events(RunFolder(folder))
@@ -38,7 +41,8 @@ def _home(job: Resolved, folder: str) -> Home:
 
 
 def _folder_in_events(folder: RunFolder) -> Path | None:
-    """The run's absolute path was stored only with the logs of its roles."""
+    """Find the run's last folder in its events. Its absolute path was stored only with the logs of
+    its roles."""
     try:
         with (
             open(folder.events, "rb") as file,

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 def convert_tables(db: sqlite3.Connection) -> None:
-    """In the open transaction."""
+    """Add the totals and the counts of dropped groups, in the open transaction."""
     schema.add_totals(db)
     for reason, groups in db.execute(
         "SELECT reason, count(*) FROM groups WHERE state = 'dropped' GROUP BY 1 ORDER BY 2 DESC"
@@ -27,12 +27,13 @@ def convert_tables(db: sqlite3.Connection) -> None:
 
 
 def add_views(db: sqlite3.Connection) -> None:
-    """For a reader, which changes no file."""
+    """Give a reader today's view of the groups, without changing any file."""
     db.execute(f"CREATE TEMP VIEW all_groups AS {schema.GROUP_ROWS}")
 
 
 def move_batch(db: Database, files: BatchFiles, batch_id: int, digest: str) -> None:
-    """From the database to a file. One at a time needs little disk space, and survives a kill."""
+    """Move one batch from the database to a file. One at a time needs little disk space, and
+    survives a kill."""
     (row,) = db.all("SELECT payload FROM batches WHERE id = ?", batch_id)
     if files.write(batch_id, row).digest != digest:
         return  # the damage becomes an error only if someone reads the batch

@@ -99,6 +99,8 @@ def _chat_arguments(enable_thinking: str | None) -> dict[str, bool]:
 
 
 def _distinct(path: Path) -> list[_Problem]:
+    """Read the problems, and keep the first usable row of each. Raises DataError if there is
+    none."""
     problems: dict[str, _Problem] = {}
     for problem in _read(path):
         first = problems.setdefault(problem.text, problem)
@@ -118,6 +120,8 @@ def _distinct(path: Path) -> list[_Problem]:
 
 
 def _read(path: Path) -> Iterator[_Problem]:
+    """Yield a problem for each row. A row with the usual columns that is unusable is marked, and
+    any other bad row raises DataError."""
     layout = None
     for file, (number, row, *_) in _records(path):
         place = f"{file.name}:{number}"

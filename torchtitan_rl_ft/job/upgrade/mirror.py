@@ -28,6 +28,8 @@ _FOLDER = re.compile(r'/[^":,]*/(?!")')
 
 
 class _Recipe(msgspec.Struct):
+    """What format 1 stored about a job: hashes by key, and the keys that the user had set."""
+
     hashes: dict[str, str] = {}
     chosen: list[str] = []
     code: dict[str, str] = {}
@@ -42,14 +44,18 @@ class _Recipe(msgspec.Struct):
 
 
 def converted(stored: dict[str, Any]) -> dict[str, Any]:
-    """The content of a manifest or a claim. Raises msgspec.ValidationError."""
+    """Return the content of a manifest or a claim with an experiment in place of its recipe. Raises
+    msgspec.ValidationError."""
     recipe = msgspec.convert(stored.get("recipe"), _Recipe)
     kept = {name: value for name, value in stored.items() if name not in ("format", "recipe")}
     return kept | {"experiment": msgspec.to_builtins(recipe.as_experiment())}
 
 
 def experiment_of(job: Resolved, sources: Sources) -> Experiment:
-    """It has no hash of a script's objects and settings, because those were of bytecode."""
+    """Hash a job as format 1 did, so that it can be compared with a converted recipe.
+
+    The result has no hash of a script's objects and settings, because those were of bytecode.
+    """
     recipe = _Recipe()
     for key in (key for key in load_schema().all_keys() if key.shapes_learning):
         origin = job.origins[key.path]

@@ -37,6 +37,8 @@ def _former(module: str) -> str:
 
 
 class Unpickler(pickle.Unpickler):
+    """Loads a pickle that names this package's classes by their former modules."""
+
     def find_class(self, module_name: str, global_name: str) -> Any:
         module, _, name = translated(f"{module_name}:{global_name}").partition(":")
         return super().find_class(module, name)

@@ -83,6 +83,8 @@ def _definition(script: ast.Module, name: str) -> list[str]:
 
 
 def _locals(node: ast.AST) -> set[str]:
+    """Return the names that a function or class binds itself, and so does not take from the
+    script."""
     if not isinstance(node, _Named | ast.Lambda):
         return set()
     inner = list(ast.walk(node))
@@ -91,6 +93,7 @@ def _locals(node: ast.AST) -> set[str]:
 
 
 def _set_by(statement: ast.stmt) -> set[str]:
+    """Return the names that a statement at the script's top level sets."""
     match statement:
         case ast.Assign(targets):
             pass
@@ -109,6 +112,8 @@ class _Absorbing(type):
 
 
 class _Anything(metaclass=_Absorbing):
+    """Stands in for every class of a pickle, and ignores whatever is done to it."""
+
     def __new__(cls, *_: Any, **__: Any) -> Any:
         return cls
 

@@ -46,8 +46,13 @@ def training_rows(
     whole_rows: bool,
     cursor: Any,
 ) -> np.ndarray:
-    """`rows` are those that are no evaluation prompts. `asked` has each evaluation set's data and
-    rows, and `cursor` is the run's position or None."""
+    """Leave out of `rows` what the run's release left out for asking an evaluation's question.
+
+    Args:
+        rows: The rows of `train` that are no evaluation prompts.
+        asked: Each evaluation set's data and rows.
+        cursor: The run's position in the data, or None.
+    """
     stored = cursor.get("training_rows") if isinstance(cursor, dict) else None
     if whole_rows or stored == rows_digest(rows):
         return rows

@@ -32,6 +32,8 @@ _TOTAL = re.compile(r"(grand |sub)?totals?:?", re.IGNORECASE)
 
 
 def read(file: DataFile, options: ReadOptions, warnings: list[str]) -> Iterator[Record]:
+    """Yield a file's records, with the guesses of those releases. Each guess that may be wrong is
+    added to `warnings`."""
     with _open_bytes(file.path) as f:
         start = f.read(HEAD_BYTES)
     if start.startswith(MAGIC):
@@ -66,6 +68,7 @@ def _filled(header: Header, rows: csv_rows.Cells) -> csv_rows.Cells:
 
 
 def _open_bytes(path: Path) -> Any:
+    """Open a file, and decompress it if its first bytes say so, whatever its name."""
     with open(path, "rb") as f:
         start = f.read(6)
     suffix = next((s for magic, s in _COMPRESSED.items() if start.startswith(magic)), "")
@@ -73,6 +76,7 @@ def _open_bytes(path: Path) -> Any:
 
 
 def _encoding(file: DataFile, start: bytes, given: str, warnings: list[str]) -> str:
+    """Guess the encoding from the file's `start`. A byte order mark overrules the `given` one."""
     for marks, encoding in _BOMS:
         if start.startswith(marks):
             return encoding
@@ -94,4 +98,5 @@ def _encoding(file: DataFile, start: bytes, given: str, warnings: list[str]) -> 
 
 
 def _is_total(first: str = "", *others: str) -> bool:
+    """Whether a row's cells are a label such as "Total", followed by no words."""
     return bool(_TOTAL.fullmatch(first)) and not any(map(str.isalpha, "".join(others)))

@@ -32,6 +32,11 @@ WAIT_S, RESUME_WAIT_S, POLL_S = 10.0, 120.0, 1.0
 
 
 def findings(start: Start) -> Iterator[Finding]:
+    """Warn of GPUs that others use, and refuse a job that has no chance beside them.
+
+    Before `run` refuses, it waits for the memory to be freed. It then raises GpusBusy, because a
+    later start may succeed.
+    """
     if not start.job.sections.job.use_gpus:
         return
     if start.plan.on_cluster:
@@ -52,6 +57,7 @@ def findings(start: Start) -> Iterator[Finding]:
 
 
 def _on_host(start: Start) -> Iterator[Finding]:
+    """Compare what others hold of each GPU with what the job's role there needs."""
     uses = [use for use in _use_by_others(start) if use.used_bytes >= gpus.IDLE_BYTES]
     if not uses:
         return
@@ -80,7 +86,8 @@ def _largest_need(start: Start, job: Resolved, use: GpuUse) -> tuple[int, str]:
 
 
 def _use_by_others(start: Start) -> Iterator[GpuUse]:
-    """Leaves out what an earlier job has left, which this one takes over or ends."""
+    """Yield the use of each GPU, without what an earlier job has left, which this one takes over or
+    ends."""
     uses = gpus.memory_in_use()
     if not uses:
         return
@@ -104,7 +111,8 @@ def _use_by_others(start: Start) -> Iterator[GpuUse]:
 
 
 def _on_nodes(start: Start) -> Iterator[Finding]:
-    """Ray chooses a role's GPUs only when it starts, so this can only warn."""
+    """Warn of nodes with GPUs that are busy without Ray's knowledge. Ray chooses a role's GPUs only
+    when it starts, so this cannot refuse."""
     used = {node for nodes in start.placed().nodes.values() for node in nodes}
     for member in start.cluster.members if start.cluster else ():
         busy = [use for use in member.gpu_use if _is_busy(use)]

@@ -53,13 +53,16 @@ def sharding(start: Start) -> Iterator[Finding]:
 
 
 def _model(start: Start, group: EngineGroup) -> Dimensions | None:
+    """Return the dimensions of the model that a group serves, or None if they are not known
+    here."""
     if group.model:
         return read_dimensions(frozen_preview(start.job.run_folder, group))
     return start.size or read_dimensions(source_folder(start.job))
 
 
 def drafts(start: Start) -> Iterator[Finding]:
-    """On a CPU, SGLang verifies n-gram drafts greedily at any temperature, and crashes on them."""
+    """Refuse n-gram drafts on a CPU, where SGLang verifies them greedily at any temperature, and
+    crashes on them."""
     if not start.plan.generates or start.engines_on_gpus:
         return
     rollout = start.job.sections.rollout

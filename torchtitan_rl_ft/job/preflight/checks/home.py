@@ -14,7 +14,8 @@ from torchtitan_rl_ft.job.preflight.start import Start
 
 
 def findings(start: Start) -> Iterator[Finding]:
-    """A cache that is read-only may hold all that the job needs, so it is only a warning."""
+    """Refuse a state folder that cannot be written, and warn of such a cache. A read-only cache may
+    hold all that the job needs."""
     state = home.state_home()
     if not _is_writable(state):
         variable = "XDG_STATE_HOME" if os.environ.get("XDG_STATE_HOME") else "HOME"

@@ -61,6 +61,7 @@ def lack_of_gpus(start: Start, problem: str) -> str:
 
 
 def gpu_count(start: Start) -> Iterator[Finding]:
+    """Refuse a job, or a role that is started by hand, that needs more GPUs than it sees."""
     try:
         require_gpus(start.job.sections, start.role)
     except ConfigError as e:
@@ -68,18 +69,21 @@ def gpu_count(start: Start) -> Iterator[Finding]:
 
 
 def process_group(start: Start) -> Iterator[Finding]:
+    """Refuse settings of the trainers that need GPUs, if they have none."""
     if start.role in (None, "trainer"):
         for finding in needed_gpus(start.for_rules):
             yield refusal(lack_of_gpus(start, finding.text))
 
 
 def memory(start: Start) -> Iterator[Finding]:
-    """Memory is only estimated, so a shortage is a warning."""
+    """Warn of roles that may not fit their memory. That is only estimated, so it refuses
+    nothing."""
     return map(warning, shortfalls(start.job, start.placed(), start.size))
 
 
 def cuda(start: Start) -> Iterator[Finding]:
-    """On Ray, the survey tries the GPUs of each node instead."""
+    """Try whether torch and the engines can use this host's GPUs. On Ray, the survey tries those of
+    each node instead."""
     sections = start.job.sections
     if start.plan.on_cluster or not sections.job.use_gpus:
         return

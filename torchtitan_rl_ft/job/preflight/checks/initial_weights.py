@@ -19,6 +19,11 @@ LISTED = 10
 
 
 def exists(start: Start) -> Iterator[Finding]:
+    """Refuse a job that still needs its initial checkpoint, if that is missing, damaged or
+    replaced.
+
+    A run needs it until its first save, and for as long as it is the KL reference.
+    """
     job, rl = start.job, start.job.sections.rl
     if start.downloads or not start.plan.trains or start.role not in (None, "trainer"):
         return
@@ -58,6 +63,7 @@ def fits(start: Start) -> Iterator[Finding]:
 
 
 def _problem(named: InitialCheckpoint) -> str:
+    """Say why the named folder is no whole checkpoint of the named format, or return ""."""
     path = Path(named.path)
     is_distributed, is_hf = os.path.isfile(path / INDEX), any(path.glob("*.safetensors"))
     has_named_format = is_hf if named.in_hf else is_distributed

@@ -20,11 +20,12 @@ from torchtitan_rl_ft.task.plugins import objects, script_mark
 
 
 def urls(start: Start) -> None:
+    """Refuse a URL in a key that takes a path."""
     refuse_urls(start.job)
 
 
 def script_objects(start: Start) -> Iterator[Finding]:
-    """Without its script, a run is refused."""
+    """Refuse a job that names objects of a Python script, unless that script has started it."""
     run = start.job.run_folder
     problem = script_mark.problem(run, user_code.specs(start.job)) if start.is_real else None
     if problem:

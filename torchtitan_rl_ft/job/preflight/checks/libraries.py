@@ -78,6 +78,7 @@ def engine_python(start: Start) -> Iterator[Finding]:
 
 
 def _is_binary(program: str) -> bool:
+    """Whether a program is an executable itself, and not a wrapper script."""
     try:
         with open(program, "rb") as file:
             return file.read(4) == b"\x7fELF"

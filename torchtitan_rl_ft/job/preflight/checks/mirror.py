@@ -18,6 +18,11 @@ from torchtitan_rl_ft.supervisor import ray_job
 
 
 def mirror(start: Start) -> Iterator[Finding]:
+    """Read the mirror, and decide whether the job continues from it or from its own folder.
+
+    This sets `start.mirrored` and `start.downloads`. A mirror that cannot be read stops a new run,
+    because it may hold one. A run in the folder goes on with a warning.
+    """
     job, run = start.job, start.job.run_folder
     url = mirror_of(job)
     if not url:

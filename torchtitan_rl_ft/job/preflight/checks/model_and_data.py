@@ -94,6 +94,7 @@ def reference(start: Start) -> Iterator[Finding]:
 
 
 def dumps(start: Start) -> None:
+    """Refuse a job that trains on dumps if they are missing, or belong to another model."""
     job = start.job
     if start.is_real:
         setup.require_dumps(job, model_folder(job))

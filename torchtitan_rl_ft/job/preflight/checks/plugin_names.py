@@ -26,6 +26,7 @@ _EDITS_SEARCH = re.compile(rb"sys\.path|from sys import|addsitedir|meta_path|chd
 
 
 def findings(start: Start) -> Iterator[Finding]:
+    """Refuse a plug-in whose module or name certainly does not exist."""
     plan, environments = start.plan, start.job.sections.environments.values()
     files = (start.code or user_code.read(start.job)).files
     if any(map(_EDITS_MODULES.search, files.values())):
@@ -52,6 +53,8 @@ def findings(start: Start) -> Iterator[Finding]:
 
 
 def _problem(spec: PluginSpec, search: list[str]) -> str | None:
+    """Look for a plug-in along `search`, and say what is missing. Returns None if it exists, or if
+    only running the code could tell."""
     source = Path(spec.location).read_bytes() if spec.is_file else b""
     parts = [] if spec.is_file else spec.location.split(".")
     for depth, name in enumerate(parts):  # `find_spec` of a dotted name would import its packages

@@ -26,6 +26,7 @@ from torchtitan_rl_ft.supervisor import ray_job
 
 
 def writable(start: Start) -> Iterator[Finding]:
+    """Predict whether `run` can create the run folder, and keep its journal on that file system."""
     job = start.job
     ray_job.working_directory(job)
     problem = run_folder_problem(job)
@@ -36,6 +37,7 @@ def writable(start: Start) -> Iterator[Finding]:
 
 
 def checkpoints(start: Start) -> Iterator[Finding]:
+    """Refuse a checkpoint folder that cannot be written, before the first save finds that out."""
     job = start.job
     saves = job.get("checkpoint.enable") and not job.get("checkpoint.load_only")
     why = obstacle(job.run_folder.path / job.get("checkpoint.folder")) if saves else None
@@ -44,6 +46,7 @@ def checkpoints(start: Start) -> Iterator[Finding]:
 
 
 def lock(start: Start) -> None:
+    """Predict whether `run` would find the folder locked by another job."""
     run_lock.require_unlocked(start.job.run_folder)
 
 
@@ -106,7 +109,8 @@ def _rescore(job: Resolved, found: resuming.Resume) -> bool:
 
 @contextlib.contextmanager
 def _naming_mirror(job: Resolved) -> Generator[None]:
-    """Another folder alone would get the same run from the mirror."""
+    """Add to a refusal that another run needs another mirror too. Another folder alone would get
+    the same run from the mirror."""
     try:
         yield
     except ConfigError as e:

@@ -26,7 +26,10 @@ leaves out most of its time."""
 
 
 def findings(start: Start) -> Iterator[Finding]:
-    """The rates are assumed, so nothing is refused, and each message states them."""
+    """Compare the estimated times of a save and an upload with the job's interval and limits.
+
+    The rates are assumed, so nothing is refused, and each message states them.
+    """
     job, model, plan = start.job, start.size, start.placed()
     if model is None:
         return
@@ -48,6 +51,8 @@ def findings(start: Start) -> Iterator[Finding]:
 
 
 def _beyond_interval(job: Resolved, time: SaveTime, interval_s: float, key: str) -> Iterator[str]:
+    """Yield a warning if a save or its upload would not end before the next save, which `key`
+    times."""
     checkpoint = f"a checkpoint of {amount(time.checkpoint_bytes)}"
     every = f"{job.where(key)} saves about every {_duration(interval_s)}"
     if time.write_s > max(interval_s, SHORT_S):
@@ -63,6 +68,8 @@ def _beyond_interval(job: Resolved, time: SaveTime, interval_s: float, key: str)
 
 
 def _after_signal(job: Resolved, time: SaveTime, *, tell: bool) -> Iterator[Finding]:
+    """Warn if the save after SIGTERM would outlast the scheduler's notice. With `tell`, state the
+    time even if no notice is set."""
     needs = f"after SIGTERM, writing a checkpoint of {amount(time.checkpoint_bytes)} takes "
     needs += _writing(time)
     needed_s = time.write_s

@@ -70,6 +70,7 @@ def layout(start: Start) -> Iterator[Finding]:
 
 
 def _default_layout(start: Start, where: str) -> Finding:
+    """Keep the default layout, with the engines of a kept session if there is one, and tell it."""
     session = kept_keys(start.job) if start.this_host and not start.session_lost else None
     if session:
         start.job = on_kept_engines(start.job, session)
@@ -77,6 +78,7 @@ def _default_layout(start: Start, where: str) -> Finding:
 
 
 def _layout_on_host(start: Start, planner: Planner, host: Host) -> Iterator[Finding]:
+    """Let the planner choose for this host's GPUs, around an idle session's engines if they fit."""
     session = Session(start.job)
     kept = session.idle() if start.this_host and session.has_same_gpus() else None
     chosen = planner.on_host(start.job, host, kept.frozen if kept else None)
@@ -89,7 +91,8 @@ def _layout_on_host(start: Start, planner: Planner, host: Host) -> Iterator[Find
 
 
 def _give_up_session(start: Start) -> Iterator[Finding]:
-    """A session holds nothing of the run but warm engines, so a new layout may replace it."""
+    """Have `run` end the run's idle session. It holds nothing of the run but warm engines, so a new
+    layout may replace it."""
     job = start.job
     kept = start.this_host and job.sections.recovery.auto_continue_train and Session(job).idle()
     if kept and kept.run_folder == str(job.run_folder.path):

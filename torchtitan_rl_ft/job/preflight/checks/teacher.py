@@ -34,6 +34,8 @@ PROBES = ("It's a tokenizer's job.", "1234567+89", "def f(x):\n    return x\n\n"
 
 
 def fits_policy(start: Start) -> Iterator[Finding]:
+    """Check that the teacher's context holds a sample, and that it reads the policy's tokens
+    alike."""
     job, group = start.job, teacher_group(start.job.sections)
     if group is None or not start.plan.generates:
         return
@@ -50,6 +52,7 @@ def fits_policy(start: Start) -> Iterator[Finding]:
 
 
 def _too_short(job: Resolved, group: EngineGroup, folder: Path) -> Iterator[str]:
+    """Yield why the teacher's engines cannot take the longest sample."""
     rollout = job.sections.rollout
     longest = rollout.max_prompt_tokens + rollout.max_response_tokens
     base = () if job.on_gpus else sglang_cpu.ARGUMENTS
@@ -73,7 +76,10 @@ def _too_short(job: Resolved, group: EngineGroup, folder: Path) -> Iterator[str]
 
 
 def _other_tokens(start: Start, folder: Path) -> Iterator[Finding]:
-    """The teacher reads token ids, so its chat template and its further tokens do not matter."""
+    """Refuse a teacher with another tokenizer, or with other tokens to end a reply.
+
+    The teacher reads token ids, so its chat template and its further tokens do not matter.
+    """
     from torchtitan_rl_ft.models.tokenizer import load_tokenizer  # slow to import
     from torchtitan_rl_ft.task.chat.codec import configured_ends, reply_ends
 
@@ -109,6 +115,7 @@ def _tokens(tokenizer: Tokenizer, ids: set[int]) -> str:
 
 
 def _tokenizer_difference(policy: Tokenizer, teacher: Tokenizer) -> str | None:
+    """Describe one token or text on which the two tokenizers disagree, or return None."""
     wrong = policy.get_vocab().items() - teacher.get_vocab().items()
     if wrong:
         index, token = min((index, token) for token, index in wrong)

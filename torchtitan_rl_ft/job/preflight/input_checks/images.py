@@ -44,6 +44,8 @@ def unsupported(inputs: Inputs) -> Iterator[Finding]:
 
 
 def _unsupported(job: Resolved) -> Iterator[tuple[str, str]]:
+    """Yield each feature of the job that does not work with images, and the setting that turns it
+    on."""
     config, rollout = job.sections, job.sections.rollout
     degree = "parallelism.context_parallel_degree"
     for what, key, used in (
@@ -72,7 +74,11 @@ def _unsupported(job: Resolved) -> Iterator[tuple[str, str]]:
 
 
 def other_tower(inputs: Inputs) -> Iterator[Finding]:
-    """The tower is always that of `model.hf_assets_path`, whatever weights the run starts from."""
+    """Refuse initial weights whose vision tower differs from the base model's, and warn if that is
+    unknown.
+
+    The tower is always that of `model.hf_assets_path`, whatever weights the run starts from.
+    """
     job, key = inputs.resolved, "checkpoint.initial_load_path"
     if not (inputs.has_images and job.get(key)):
         return
@@ -90,6 +96,7 @@ def other_tower(inputs: Inputs) -> Iterator[Finding]:
 
 
 def unused_pixel_limit(inputs: Inputs) -> Iterator[Finding]:
+    """Warn if `data.max_image_pixels` is set and has no effect."""
     if not inputs.resolved.is_set(PIXELS):
         return
     unused = f"{inputs.resolved.where(PIXELS)} has no effect"
@@ -102,7 +109,7 @@ def unused_pixel_limit(inputs: Inputs) -> Iterator[Finding]:
 
 
 def shrunk_images(inputs: Inputs) -> Iterator[Finding]:
-    """Only where the model's own processor would show it more."""
+    """Warn if images are shrunk, where the model's own processor would show it more."""
     vision = inputs.codec.vision if inputs.has_images else None
     if not (vision and inputs.dataset):
         return

@@ -45,7 +45,11 @@ CANDIDATE_ROWS = 25
 
 @dataclass
 class Inputs:
-    """A job's opened inputs. Nothing here moves the source's position. Raises ConfigError."""
+    """A job's opened tokenizer and source of prompts.
+
+    Measurements are cached, because several checks need them and large data makes them slow.
+    Nothing here moves the source's position. Methods raise ConfigError.
+    """
 
     resolved: Resolved
     context: PluginContext
@@ -84,7 +88,8 @@ class Inputs:
 
     @property
     def start(self) -> EpisodeStart | None:
-        """That of `data_set`, or else of the first set."""
+        """The reset of the environment of `data_set`, or else of the first set, if it has been
+        played."""
         return self.starts.get(self.data_set or self.resolved.sections.data.training_sets[0].name)
 
     @functools.cached_property
@@ -95,10 +100,12 @@ class Inputs:
         return {name: config.of_set(name).rollout.max_prompt_tokens for name in names}
 
     def limit_of(self, prompt: Prompt) -> int:
+        """Return the most tokens that a prompt may have, which its set can lower."""
         return self._limits.get(prompt.data_set) or self.resolved.get(LIMIT)
 
     @property
     def dataset(self) -> DatasetSource | None:
+        """The source if it reads `[data]`, and None for a plug-in."""
         return cast("DatasetSource", self.source) if self.resolved.sections.data.has_rows else None
 
     @property
@@ -106,6 +113,7 @@ class Inputs:
         return self.dataset is not None and self.dataset.image_count > 0
 
     def prompts(self, most: int) -> Sequence[Prompt]:
+        """Return up to `most` training prompts, spread evenly over the rows."""
         data = self.dataset
         if data is None:
             return self.drawn[:most]
@@ -119,6 +127,7 @@ class Inputs:
 
     @functools.cached_property
     def survey(self) -> Survey:
+        """The rows that are skipped, and the prompts that exceed the job's own limits."""
         return self._survey(self._limits)
 
     def _survey(self, limits: dict[str, int]) -> Survey:
@@ -130,7 +139,8 @@ class Inputs:
 
     @functools.cached_property
     def lengths(self) -> list[int]:
-        """Of typical prompts. If none fits, which refuses the job, more are measured."""
+        """The token counts of typical prompts. If none fits, which refuses the job, more are
+        measured."""
         prompts = self.prompts(MEASURED_ROWS)
         some = typical(prompts)
         if some is prompts or min(self._lengths(some)) > self.resolved.get(LIMIT):
@@ -173,7 +183,8 @@ class Inputs:
 
     @functools.cached_property
     def probed(self) -> dict[str, list[Prompt]]:
-        """By the name of the evaluation set. The training prompts have none."""
+        """The prompts on which the reward is tried, by the name of their evaluation set. The
+        training prompts have none."""
         if self.own.sections.environment.key:  # a right answer alone may deserve nothing
             return {}
         limit = self.own.sections.rollout.max_prompt_tokens
@@ -191,6 +202,7 @@ class Inputs:
 
     @functools.cached_property
     def with_open_tag(self) -> Prompt | None:
+        """A prompt that opens a tag for its response, such as `<think>`, if there is one."""
         if self.own.sections.environment.key:
             return None
         prompts = [
@@ -204,12 +216,15 @@ class Inputs:
         return TokenCounts(self.codec)
 
     def _lengths(self, prompts: Sequence[Prompt]) -> list[int]:
+        """Count each prompt's tokens, with those that its environment adds."""
         counts = self.counts.of(prompt.text for prompt in prompts)
         added = [self._added_by_reset[p.data_set if self.dataset else ""] for p in prompts]
         return [count.tokens + more for count, more in zip(counts, added, strict=True)]
 
     @functools.cached_property
     def _added_by_reset(self) -> dict[str, int]:
+        """By set, the tokens that the environment has added to the first prompt. The others are
+        assumed to get as many."""
         added = dict.fromkeys(self._limits, 0)
         for name, start in self.starts.items():
             (first,) = replace(self, data_set=name).prompts(1)
@@ -217,6 +232,7 @@ class Inputs:
         return added
 
     def length_remedy(self) -> str:
+        """Say which keys make room for longer prompts."""
         where = self.resolved.where
         lower = f", or lower {where(PIXELS)}" if self.has_images else ""
         has_own = any(table.max_prompt_tokens for table in self.resolved.sections.data.sets)

@@ -30,6 +30,8 @@ TYPICAL_CHARS = 2 << 20
 
 
 class Survey(NamedTuple):
+    """What rendering a job's rows has shown. Of large data, only some rows are rendered."""
+
     checked: int
     """The number of rows that were rendered."""
 
@@ -49,8 +51,11 @@ class Survey(NamedTuple):
 def survey(
     data: DatasetSource, counts: TokenCounts, limits: Mapping[str, int], added: Mapping[str, int]
 ) -> Survey:
-    """`limits` and the tokens that are `added` to each prompt go by the set's name. Raises
-    ConfigError for a row that the chat template refuses, unless the job skips it."""
+    """Render the rows, and tokenize the prompts whose size in bytes does not prove that they fit.
+
+    `limits` and the tokens that are `added` to each prompt go by the set's name. Raises ConfigError
+    for a row that the chat template refuses, unless the job skips it.
+    """
     from torchtitan_rl_ft.task.data.extremes import rows_to_check  # imports numpy
 
     rows = rows_to_check(data.rows, data.extremes)
@@ -100,12 +105,13 @@ def fitting_prompts(data: DatasetSource, counts: TokenCounts, limits: dict[str, 
 
 
 def _program_key() -> object:
-    """Another version may render the same rows differently."""
+    """Identify this program for the cache, because another version may render the same rows
+    differently."""
     source = sorted(Path(torchtitan_rl_ft.__file__).parent.rglob("*.py"))
     digest = xxhash.xxh3_128_digest(b"\0".join(path.read_bytes() for path in source))
     return digest, jinja2.__version__, sys.version
 
 
 def _most_tokens(prompt: Prompt, codec: Codec) -> int:
-    """A token of text has at least one byte."""
+    """Return an upper bound on a prompt's tokens. A token of text has at least one byte."""
     return len(prompt.text.encode()) + sum(image.length for image in codec.images(prompt.text))

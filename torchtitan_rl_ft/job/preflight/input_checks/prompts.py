@@ -83,6 +83,8 @@ def kept_mistakes(inputs: Inputs) -> Iterator[Finding]:
 
 
 def lost_prompts(inputs: Inputs) -> Iterator[Finding]:
+    """Warn of rows that are skipped, and of long prompts that are dropped although the user has not
+    asked for that."""
     found = inputs.survey
     if found.skipped:
         yield warning(
@@ -111,6 +113,7 @@ def room_for_calls(inputs: Inputs) -> Iterator[Finding]:
 
 
 def _no_room_for_a_call(inputs: Inputs) -> Iterator[str]:
+    """Yield each limit of one set that is below the length of a short tool call."""
     environment = inputs.own.sections.environment
     if not (inputs.start or environment).tools or inputs.codec.unknown_tokens(SHORT_CALL):
         return
@@ -161,7 +164,10 @@ def _rendered_twice(inputs: Inputs) -> list[str]:
 
 
 def _unused_arguments(inputs: Inputs) -> Iterator[str]:
-    """A recipe's arguments are for its own model, which the user may have replaced."""
+    """Yield the user's template arguments that the chat template does not read.
+
+    A recipe's arguments are for its own model, which the user may have replaced.
+    """
     data = inputs.resolved.sections.data
     if inputs.stand_in or not (data.chat_template_kwargs and inputs.resolved.is_own(ARGUMENTS)):
         return
@@ -173,7 +179,10 @@ def _unused_arguments(inputs: Inputs) -> Iterator[str]:
 
 
 def _tokens_without_embeddings(inputs: Inputs) -> Iterator[str]:
-    """Released models have such tokens too. They do no harm unless a prompt has one."""
+    """Yield the first prompt with a token that the model has no embedding for.
+
+    Released models have such tokens too. They do no harm unless a prompt has one.
+    """
     with model_errors(inputs.resolved):
         embeddings = vocabulary_size(inputs.context.model_path)
     vocabulary = inputs.codec.tokenizer.get_vocab()

@@ -89,6 +89,7 @@ class RewardProbe:
                     await self._check_tag(tagged)
 
     async def _check_rows(self, rows: Sequence[Prompt], training: Sequence[Prompt]) -> str | None:
+        """Return the proof that the reward cannot tell right from wrong on these rows, or None."""
         with contextlib.suppress(_NoScore):
             terms = await self._needing_strings(rows[0])
             if terms:
@@ -212,7 +213,7 @@ class RewardProbe:
         return True
 
     async def _call(self, row: Prompt, text: str) -> _Call:
-        """Raises _NoScore."""
+        """Score one made-up response. Raises _NoScore."""
         self._asked_judge = False
         response = self._codec.as_sampled(text, self._encode(row.text))
         judged = await self._rewards.judge(row, [response])
@@ -234,6 +235,9 @@ def _shown(reward: float) -> str:
 
 
 def _ask_for_strings(terms: Sequence[Term], key: str) -> str:
+    """Word the refusal of functions that need their completions as strings, with the spec to write
+    for each."""
+
     def remedy(term: Term) -> str:
         if PluginSpec.parse(term.spec).is_object:  # it takes no options
             return (

@@ -44,13 +44,15 @@ class WrongReward(ConfigError):
 
 
 def check_advantages(inputs: Inputs, warn: Warn) -> None:
+    """Load the user's function for advantages, if the job has one, and pass on its warning."""
     own = own_advantages(inputs.resolved.sections)
     if own and own.warning:
         warn(own.warning)
 
 
 async def check_reward(inputs: Inputs, rewards: WeightedRewards, warn: Warn) -> None:
-    """Make the reference check. Raises WrongReward."""
+    """Make the reference check (reward_probe.py) on each set, with rewards that are open. Raises
+    WrongReward."""
     from torchtitan_rl_ft.task.data.opening import of_set  # slow to import
 
     problems = await asyncio.to_thread(_check_code_rows, inputs, warn)
@@ -96,7 +98,10 @@ async def check_reward_in_worker(inputs: Inputs, warn: Warn, *, waits: bool = Fa
 async def opened_rewards(
     inputs: Inputs, warn: Warn, given: Mapping[str, Sequence[str]] | None = None
 ) -> AsyncIterator[WeightedRewards]:
-    """They can read the images of the probed prompts, and of each set's first one."""
+    """Start the job's rewards in workers of their own, which end with the block.
+
+    They can read the images of the probed prompts, and of each set's first one.
+    """
     async with contextlib.AsyncExitStack() as stack:
         folder = None
         if inputs.has_images:  # `preview` and `check` have no run folder
@@ -127,12 +132,15 @@ def _check_code_rows(inputs: Inputs, warn: Warn) -> list[str]:
 
 
 def _checks_reward(inputs: Inputs) -> bool:
+    """Whether the reference check applies to a set: it is on, and has a reward and a prompt to
+    try."""
     config = inputs.resolved.sections
     specs = set_rewards(config)[inputs.data_set].specs
     return bool(config.rl.check_reward and specs and (inputs.probed or inputs.with_open_tag))
 
 
 def _probed_images(inputs: Inputs) -> Iterator[bytes]:
+    """Return the images of every prompt that a check may score."""
     assert inputs.dataset is not None
     prompts: list[Prompt | None] = [p for each in inputs.held_out for p in each.prompts[:1]]
     for view in inputs.by_set.values():

@@ -21,7 +21,8 @@ _CHOSEN_PER_NODE = ("--base-gpu-id", "--host", "--port", "--nccl-port", "--dist-
 
 
 def address_problem(address: str) -> str | None:
-    """Ray would start a cluster of its own for "local"."""
+    """Say why an address is not that of a running cluster, or return None. Ray would start a
+    cluster of its own for "local"."""
     if "://" in address:
         return (
             "Ray Client (ray://) and dashboard addresses are not supported; run the command on a "
@@ -33,6 +34,7 @@ def address_problem(address: str) -> str | None:
 
 
 def on_ray(job: CheckedJob) -> Iterator[Finding]:
+    """Check the keys of [cluster], and refuse what a job chooses itself on each node."""
     sections = job.resolved.sections
     cluster, rollout = sections.cluster, sections.rollout
     if not cluster.on_ray:
@@ -65,7 +67,8 @@ def on_ray(job: CheckedJob) -> Iterator[Finding]:
 
 
 def spanning_problem(resolved: Resolved, nodes_per_group: int) -> str | None:
-    """Also for the number that was derived from the cluster."""
+    """Refuse in-process restarts for a group that spans nodes. The survey also calls this, with the
+    number that it has derived."""
     if nodes_per_group < 2 or not resolved.sections.recovery.inprocess_restart:
         return None
     return (
@@ -75,7 +78,8 @@ def spanning_problem(resolved: Resolved, nodes_per_group: int) -> str | None:
 
 
 def _engine_arguments(rollout: RolloutSection) -> Iterator[str]:
-    """These messages do not repeat the arguments, which may hold a secret."""
+    """Yield the arguments that differ from node to node, and so cannot be given. The messages do
+    not repeat their values, which may hold a secret."""
     for group in engine_groups(rollout):
         arguments = SGLangArguments.if_readable(engine_arguments(rollout, group))
         if arguments is None:
@@ -86,6 +90,7 @@ def _engine_arguments(rollout: RolloutSection) -> Iterator[str]:
 
 
 def warnings(job: CheckedJob) -> Iterator[Finding]:
+    """Warn of keys of [cluster] that have no effect without Ray, or without its autoscaler."""
     cluster = job.resolved.sections.cluster
     alone = 'the job runs on this host alone; set cluster.launcher to "ray" to use the cluster'
     if not cluster.on_ray and job.resolved.given("cluster.address"):

@@ -30,6 +30,7 @@ _CHAT_KEYS = ("system_prompt", "chat_template", "chat_template_kwargs", "apply_c
 
 
 def data_section(job: CheckedJob) -> Iterator[Finding]:
+    """Refuse keys of [data] that contradict one another, are malformed, or would be ignored."""
     data = job.resolved.sections.data
     if set(columns_of(data.prompt_key)) & set(columns_of(data.answer_key)) - {"none"}:
         yield job.broken(
@@ -95,6 +96,7 @@ def data_section(job: CheckedJob) -> Iterator[Finding]:
 
 
 def _mixture(job: CheckedJob) -> Iterator[Finding]:
+    """Check the tables of `data.sets`, and that each evaluation set belongs to one of them."""
     data, origins = job.resolved.sections.data, job.resolved.origins
     names = [table.name for table in data.sets]
     for i, table in enumerate(data.sets):
@@ -122,6 +124,7 @@ def _mixture(job: CheckedJob) -> Iterator[Finding]:
 
 
 def _set_problems(table: TrainSet, data: DataSection) -> Iterator[str]:
+    """Yield what is wrong with one table of `data.sets`, worded to follow its name."""
     if table.path == "":
         yield "needs a path"
     if table.weight is None and any(other.weight for other in data.sets):
@@ -139,6 +142,7 @@ def _set_problems(table: TrainSet, data: DataSection) -> Iterator[str]:
 
 
 def chat_template(job: CheckedJob) -> Iterator[Finding]:
+    """Refuse a `data.chat_template` that cannot be read or compiled."""
     if not job.resolved.get(TEMPLATE_KEY):
         return
     from torchtitan_rl_ft.task.chat.chat_template import check_template  # slow to import

@@ -21,7 +21,10 @@ _OTHER_SERVERS = {
 
 
 def problems(job: CheckedJob) -> Iterator[Finding]:
-    """These messages do not repeat the arguments, which may hold a secret."""
+    """Check each group's SGLang arguments, and name the list that has the wrong one.
+
+    The messages do not repeat the arguments, which may hold a secret.
+    """
     rollout, origins = job.resolved.sections.rollout, job.resolved.origins
     found = []
     for i, group in enumerate(engine_groups(rollout)):
@@ -34,6 +37,8 @@ def problems(job: CheckedJob) -> Iterator[Finding]:
 
 
 def _problems(words: Sequence[str], takes_versions: bool) -> Iterator[str]:
+    """Yield what is wrong with one engine's arguments. An engine that `takes_versions` must be able
+    to load new weights."""
     try:
         arguments = SGLangArguments(words)
     except ValueError as e:

@@ -28,6 +28,7 @@ _PROBE = "import importlib.util as u, sys; print(u.find_spec(sys.argv[1]) is not
 
 
 def memory_saver(job: CheckedJob) -> Iterator[Finding]:
+    """Refuse colocation if the engines lack the package with which they give up their memory."""
     if job.resolved.sections.rollout.takes_turns and _is_missing(job, "torch_memory_saver"):
         yield job.broken(
             "colocated engines release their memory with torch_memory_saver, which is not "
@@ -37,6 +38,8 @@ def memory_saver(job: CheckedJob) -> Iterator[Finding]:
 
 
 def transfer_backend(job: CheckedJob) -> Iterator[Finding]:
+    """Check that prefill and decode groups agree on how to transfer the KV cache, and have its
+    package."""
     rollout = job.resolved.sections.rollout
     of_groups = (transfer_backend_of(rollout, group) for group in engine_groups(rollout))
     backends = {backend for backend in of_groups if backend}
@@ -85,5 +88,6 @@ def _is_missing(job: CheckedJob, module: str) -> bool:
 
 
 def _install(job: CheckedJob, requirement: str) -> str:
+    """Return the command that installs a package for the engines' interpreter."""
     python = job.resolved.sections.rollout.engine_python
     return shlex.join([*([python, "-m"] if python else []), "pip", "install", requirement])

@@ -19,6 +19,7 @@ NO_SECRETS = "secrets do not belong in a configuration"
 
 
 def serving(job: CheckedJob) -> Iterator[Finding]:
+    """Check the engines' interpreter and arguments, and the session's id."""
     rollout = job.resolved.sections.rollout
     if rollout.engine_python and not job.machine.find_program(rollout.engine_python):
         yield job.broken("there is no such interpreter", "rollout.engine_python")
@@ -32,7 +33,8 @@ def serving(job: CheckedJob) -> Iterator[Finding]:
 
 
 def secrets(job: CheckedJob) -> Iterator[Finding]:
-    """The configuration is stored in the run folder. These messages do not repeat the value."""
+    """Refuse a password in a URL, because the configuration is stored in the run folder. The
+    message does not repeat the value."""
     sections = job.resolved.sections
     if "@" in urlsplit(sections.otel.endpoint).netloc:
         yield refusal(
@@ -42,6 +44,7 @@ def secrets(job: CheckedJob) -> Iterator[Finding]:
 
 
 def external_engines(job: CheckedJob) -> Iterator[Finding]:
+    """Check `rollout.external_urls`, and that the job has an engine of some kind."""
     rollout = job.resolved.sections.rollout
     seen: set[tuple[str | None, int | None]] = set()
     for url in rollout.external_urls:
@@ -64,6 +67,7 @@ def external_engines(job: CheckedJob) -> Iterator[Finding]:
 
 
 def join_address(job: CheckedJob) -> Iterator[Finding]:
+    """Check the address at which workers join, and that their engines can get the weights."""
     rollout = job.resolved.sections.rollout
     if not rollout.join_address:
         return

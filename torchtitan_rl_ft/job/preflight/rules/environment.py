@@ -36,6 +36,7 @@ _CREDENTIAL = re.compile(
 
 
 def problems(job: CheckedJob) -> Iterator[Finding]:
+    """Check the job's environment, and that of each set which has its own."""
     secrets = [*_secrets(job), *_of_each_set(job, _secrets)]
     if secrets:  # other messages would repeat them
         yield from dict.fromkeys(secrets)
@@ -59,6 +60,9 @@ def _of_each_set(job: CheckedJob, rule: Rule) -> Iterator[Finding]:
 
 
 def _of_each_environment(job: CheckedJob, rule: Rule) -> Iterator[Finding]:
+    """Apply `rule` to the job's environment and to each set's. A finding that a set only inherits
+    is not repeated."""
+
     def if_any(each: CheckedJob) -> Iterator[Finding]:
         return rule(each) if each.resolved.sections.environment.key else iter(())
 
@@ -71,11 +75,13 @@ def _of_each_environment(job: CheckedJob, rule: Rule) -> Iterator[Finding]:
 
 
 def _own_keys(job: CheckedJob) -> Iterator[Finding]:
+    """Check the ranges of a set's own values, which the schema does not see inside a table."""
     yield from job.declared_ranges("environment")
     yield from job.positive("rollout", *LIMIT_KEYS)
 
 
 def _unused_by_sets(job: CheckedJob) -> Iterator[Finding]:
+    """Find keys of an environment that no set would use."""
     config, origin = job.resolved.sections, job.resolved.origins["data.sets"]
     for i, table in enumerate(config.data.sets):
         if table.name in config.environments:
@@ -91,6 +97,7 @@ def _unused_by_sets(job: CheckedJob) -> Iterator[Finding]:
 
 
 def mistakes(job: CheckedJob) -> Iterator[Finding]:
+    """Find tools without prompts, and keys of [environment] in a job that has none."""
     resolved = job.resolved
     default = EnvironmentSection()
     if _plays(job) and not (resolved.sections.data.has_rows or resolved.is_set("rl.data_source")):
@@ -111,16 +118,20 @@ def mistakes(job: CheckedJob) -> Iterator[Finding]:
 
 
 def warnings(job: CheckedJob) -> Iterator[Finding]:
+    """Warn of limits and keys that do not suit the environment."""
     if _plays(job):
         yield from _of_each_environment(job, _limits)
 
 
 def _plays(job: CheckedJob) -> bool:
-    """A job that trains on dumps takes only its defaults from the environment."""
+    """Whether the job runs episodes. One that trains on dumps takes only its defaults from the
+    environment."""
     return job.plan.count("environment") > 0
 
 
 def _secrets(job: CheckedJob) -> Iterator[Finding]:
+    """Refuse values that look like credentials, because the configuration is stored in the run
+    folder."""
     for path in load_schema().marked(NO_CREDENTIALS):
         value = job.resolved.get(path)
         has_user = isinstance(value, str) and re.search(r"://[^/]*@", value)
@@ -132,6 +143,7 @@ def _secrets(job: CheckedJob) -> Iterator[Finding]:
 
 
 def _conflicts(job: CheckedJob) -> Iterator[Finding]:
+    """Refuse tools, a factory, an agent and options in combinations that do not exist."""
     section = job.resolved.sections.environment
     if section.agent and section.factory:
         yield job.broken("a job has one environment; unset one of these", AGENT, FACTORY)
@@ -143,6 +155,7 @@ def _conflicts(job: CheckedJob) -> Iterator[Finding]:
 
 
 def _request_keys(job: CheckedJob) -> Iterator[Finding]:
+    """Refuse the keys of an agent's endpoint in a job without one."""
     resolved = job.resolved
     if not any(each.has_endpoint for each in resolved.sections.environments.values()):
         for key in ("keep_thinking", "ignore_parameters"):
@@ -152,6 +165,7 @@ def _request_keys(job: CheckedJob) -> Iterator[Finding]:
 
 
 def _names(job: CheckedJob) -> Iterator[Finding]:
+    """Check the form of each plug-in's name, and that a named file exists."""
     section = job.resolved.sections.environment
     by_library = section.adapter not in ("trl", "agent")
     for path, text in section.plugins:
@@ -193,6 +207,7 @@ def _interpreter(job: CheckedJob) -> Iterator[Finding]:
 
 
 def _address(job: CheckedJob) -> Iterator[Finding]:
+    """Check the address at which an agent reaches the model."""
     section, path = job.resolved.sections.environment, "environment.endpoint_address"
     if not section.endpoint_address:
         return
@@ -204,6 +219,8 @@ def _address(job: CheckedJob) -> Iterator[Finding]:
 
 
 def _limits(job: CheckedJob) -> Iterator[Finding]:
+    """Warn of limits that leave an episode no second turn, and of keys that this environment
+    ignores."""
     resolved, total = job.resolved, "rollout.max_response_tokens"
     section = resolved.sections.environment
     if section.tools and section.max_turns == 1:

@@ -26,6 +26,8 @@ TRUNCATION = ("rl.eval_top_p", "rl.eval_top_k")
 
 
 def problems(job: CheckedJob) -> Iterator[Finding]:
+    """Check the tables of `data.eval_sets`, the set that picks the best model, and repeated greedy
+    samples."""
     resolved, config = job.resolved, job.resolved.sections
     names = [table.name for table in config.data.eval_sets]
     for i, table in enumerate(config.data.eval_sets):
@@ -73,12 +75,15 @@ def _table_problems(table: EvalSet, earlier: list[str]) -> Iterator[str]:
 
 
 def mistakes(job: CheckedJob) -> Iterator[Finding]:
+    """Find a set that is to pick the best model, in a job that keeps none."""
     resolved, key = job.resolved, "export.best"
     if resolved.get(BEST) and not (resolved.get(key) or resolved.given(key)):
         yield job.mistake(f"no best model would be kept; set {key}", BEST, key)
 
 
 def warnings(job: CheckedJob) -> Iterator[Finding]:
+    """Warn of evaluation keys that have no effect, because nothing is evaluated or sampling is
+    greedy."""
     resolved, config = job.resolved, job.resolved.sections
     unused = {}
     if not config.rl.eval_prompts:
@@ -91,7 +96,10 @@ def warnings(job: CheckedJob) -> Iterator[Finding]:
 
 
 def require_context(resolved: Resolved, model: Path) -> None:
-    """An engine would reject the prompts, which would count as wrong. Raises ConfigError."""
+    """Refuse an evaluation whose longer responses do not fit the engines' context.
+
+    An engine would reject the prompts, which would count as wrong. Raises ConfigError.
+    """
     rollout = resolved.sections.rollout
     if rollout.eval_max_response_tokens <= rollout.max_response_tokens:
         return

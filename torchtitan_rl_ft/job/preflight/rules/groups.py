@@ -28,6 +28,7 @@ TABLE = "rollout.groups"
 
 
 def engine_group_tables(job: CheckedJob) -> Iterator[Finding]:
+    """Check each table of `rollout.groups`, and then their names and roles together."""
     rollout = job.resolved.sections.rollout
     if not rollout.groups:
         return
@@ -42,6 +43,7 @@ def engine_group_tables(job: CheckedJob) -> Iterator[Finding]:
 
 
 def _one(job: CheckedJob, i: int, group: EngineGroup) -> Iterator[Finding]:
+    """Check the name, the sizes and the model of group number `i`."""
     if not group.name or not all(c.isalnum() or c in "-_." for c in group.name):
         yield _wrong(job, i, "name", "a name must consist of letters, digits, '.', '_' and '-'")
     for key in ("engines", "nodes_per_engine"):
@@ -61,6 +63,7 @@ def _one(job: CheckedJob, i: int, group: EngineGroup) -> Iterator[Finding]:
 
 
 def _nodes(job: CheckedJob, i: int, group: EngineGroup) -> Iterator[Finding]:
+    """Check that an engine's ranks divide evenly over its nodes."""
     if group.nodes_per_engine < 2:
         return
     try:
@@ -77,6 +80,7 @@ def _nodes(job: CheckedJob, i: int, group: EngineGroup) -> Iterator[Finding]:
 
 
 def _names(job: CheckedJob, groups: Sequence[EngineGroup]) -> Iterator[Finding]:
+    """Refuse a repeated name, and a wrong use of the name that stands for all policy groups."""
     first: dict[str, int] = {}
     for i, group in enumerate(groups):
         if group.name in first:
@@ -91,6 +95,7 @@ def _names(job: CheckedJob, groups: Sequence[EngineGroup]) -> Iterator[Finding]:
 
 
 def _roles(job: CheckedJob, groups: Sequence[EngineGroup]) -> Iterator[Finding]:
+    """Check that some group serves the policy, and that prefill and decode come as one pair."""
     roles = Counter(g.role for g in groups)
     for one, other in (("prefill", "decode"), ("decode", "prefill")):
         i = next((i for i, g in enumerate(groups) if g.role == one), None)
@@ -115,7 +120,8 @@ def min_engines(job: CheckedJob) -> Iterator[Finding]:
 
 
 def engine_gpus(job: CheckedJob) -> Iterator[Finding]:
-    """The SGLang arguments that say how many GPUs an engine takes, and which."""
+    """Check the SGLang arguments that say how many GPUs an engine takes, and that no two engines
+    get the same one."""
     rollout = job.resolved.sections.rollout
     for i, group in enumerate(engine_groups(rollout)):
         problem = _gpu_arguments(engine_arguments(rollout, group), group.nodes_per_engine)
@@ -141,6 +147,7 @@ def engine_gpus(job: CheckedJob) -> Iterator[Finding]:
 
 
 def _gpu_arguments(arguments: Sequence[str], nodes: int) -> str | None:
+    """Say what is wrong with the GPU arguments of an engine on `nodes` nodes, or return None."""
     try:
         if engine_ranks(arguments) < 1:
             return "a parallel degree must be at least 1"
@@ -157,7 +164,8 @@ def _gpu_arguments(arguments: Sequence[str], nodes: int) -> str | None:
 
 
 def placement(job: CheckedJob) -> Iterator[Finding]:
-    """Colocated trainers run on the devices of the engines and on no others."""
+    """Check that colocated trainers can take turns with the engines, on the engines' devices and on
+    no others."""
     rollout = job.resolved.sections.rollout
     if rollout.placement != "colocated":
         return
@@ -189,5 +197,6 @@ def _same_path(a: str, b: str) -> bool:
 
 
 def _wrong(job: CheckedJob, i: int, key: str, rule: str) -> Finding:
+    """Refuse the value of `key` in group number `i`."""
     value = getattr(job.resolved.sections.rollout.groups[i], key)
     return refusal(f"{rule}: {TABLE}[{i}].{key} = {value!r} ({job.resolved.origins[TABLE]})")

@@ -37,7 +37,8 @@ def _has_module(name: str) -> bool:
 
 @dataclass(frozen=True)
 class Machine:
-    """How the rules look for modules, files and programs."""
+    """How the rules look for modules, files and programs. Tests replace these to describe another
+    host."""
 
     has_module: Callable[[str], bool] = _has_module
     exists: Callable[[str], bool] = os.path.exists
@@ -46,6 +47,9 @@ class Machine:
 
 @dataclass(frozen=True)
 class CheckedJob:
+    """The job that a rule checks. Its methods word findings that name each key with its value and
+    origin."""
+
     resolved: Resolved
     machine: Machine
     starting: bool = False
@@ -77,6 +81,7 @@ class CheckedJob:
         return f"{rule}: {', '.join(self.resolved.where(p) for p in paths)}"
 
     def within(self, allowed: Range, section: str, *keys: str) -> Iterator[Finding]:
+        """Refuse each of these keys of `section` that has a value outside the range."""
         for key in keys:
             path = f"{section}.{key}"
             value = self.resolved.get(path)

@@ -22,6 +22,7 @@ TRAIN, MODE = "rollout.save_debug_train_data", "rollout.debug_mode"
 
 
 def saved_optimizer(job: CheckedJob) -> Iterator[Finding]:
+    """Refuse checkpoints without the optimizer, unless it has no state."""
     if not job.resolved.sections.recovery.save_optimizer and not _stateless_optimizer(job):
         groups = "optimizer.param_groups"
         yield job.broken(
@@ -95,6 +96,7 @@ def dump_files(job: CheckedJob) -> Iterator[Finding]:
 
 
 def debug_modes(job: CheckedJob) -> Iterator[Finding]:
+    """Check that a debug mode has the path of the dumps that it writes or reads."""
     rollout = job.resolved.sections.rollout
     if rollout.debug_mode == DebugMode.ROLLOUT_ONLY:
         if rollout.load_debug_rollout_data:

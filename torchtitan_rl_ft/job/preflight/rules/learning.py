@@ -24,6 +24,7 @@ from torchtitan_rl_ft.job.preflight.rules.job import CheckedJob
 
 
 def algorithm(job: CheckedJob) -> Iterator[Finding]:
+    """Refuse keys of [rl] that contradict one another, such as a mode and the policy's age."""
     rl = job.resolved.sections.rl
     if rl.mode != "sync" and rl.max_policy_age == 0:
         yield job.broken(
@@ -87,6 +88,8 @@ def algorithm(job: CheckedJob) -> Iterator[Finding]:
 
 
 def _teacher(job: CheckedJob) -> Iterator[Finding]:
+    """Check that the teacher is a frozen group, and refuse the features that distillation
+    replaces."""
     rl, rollout = job.resolved.sections.rl, job.resolved.sections.rollout
     if not teacher_group(job.resolved.sections) and debug_mode(rollout) is not DebugMode.TRAIN_ONLY:
         frozen = ", ".join(group.name for group in rollout.groups if group.role == "frozen")
@@ -111,6 +114,8 @@ def _teacher(job: CheckedJob) -> Iterator[Finding]:
 
 
 def plug_ins(job: CheckedJob) -> Iterator[Finding]:
+    """Check the form of each plug-in's name, and that rewards and their weights match. No code is
+    loaded."""
     rl = job.resolved.sections.rl
     rewards = reward_specs(rl.reward)
     config = job.resolved.sections
@@ -154,6 +159,7 @@ def _plug_in(job: CheckedJob, path: str, text: str) -> Iterator[Finding]:
 
 
 def _plug_in_problem(job: CheckedJob, path: str, text: str) -> str:
+    """Say why `text` cannot name a plug-in for the key `path`, or return ""."""
     spec = PluginSpec.parse(text)
     if not spec.valid:
         built_in = f" (built in: {', '.join(BUILT_IN_REWARDS)})" if path == "rl.reward" else ""
@@ -166,6 +172,8 @@ def _plug_in_problem(job: CheckedJob, path: str, text: str) -> str:
 
 
 def optimizer(job: CheckedJob) -> Iterator[Finding]:
+    """Check the ranges of the optimizer's and the schedule's keys, which TorchTitan does not
+    declare."""
     yield from job.positive("optimizer", "lr", "eps")
     if not job.resolved.get("training.max_norm") > 0:
         yield job.broken(

@@ -24,6 +24,8 @@ _REFUSED = {
 
 
 def problems(job: CheckedJob) -> Iterator[Finding]:
+    """Refuse the features that do not work with LoRA, and an adapter that does not fit the
+    model."""
     resolved, section = job.resolved, job.resolved.sections.lora
     if not section.enabled:
         return
@@ -42,6 +44,7 @@ def problems(job: CheckedJob) -> Iterator[Finding]:
 
 
 def mistakes(job: CheckedJob) -> Iterator[Finding]:
+    """Find an initial adapter that was trained on another base model."""
     path = job.resolved.get(PATH_KEY)
     if path:
         with contextlib.suppress(ModelConfigError, OSError):  # `problems` reports these
@@ -51,7 +54,8 @@ def mistakes(job: CheckedJob) -> Iterator[Finding]:
 
 
 def _misfits(job: CheckedJob) -> Iterator[Finding]:
-    """A hub model is compared with the adapter when it is fetched."""
+    """Compare the adapter with a local model. A hub model is compared with it when it is
+    fetched."""
     resolved = job.resolved
     try:
         path = resolved.get(PATH_KEY)

@@ -16,6 +16,7 @@ WIDE_CLIP = 0.05
 
 
 def no_gradient(job: CheckedJob) -> Iterator[Finding]:
+    """Find sampling with which all samples of a prompt get the same advantage."""
     rl, rollout = job.resolved.sections.rl, job.resolved.sections.rollout
     other_terms = rl.teacher or rl.advantage_function or rl.loss_function
     if other_terms or not rl.check_reward or debug_mode(rollout) is not DebugMode.NONE:
@@ -32,7 +33,8 @@ def no_gradient(job: CheckedJob) -> Iterator[Finding]:
 
 
 def seeds(job: CheckedJob) -> Iterator[Finding]:
-    """Jobs that differ only in one of these seeds would give the same model."""
+    """Find a seed that does not seed the job. Jobs that differ only in it would give the same
+    model."""
     resolved, model = job.resolved, job.resolved.sections.model
     if resolved.is_set("rl.seed"):
         return
@@ -46,6 +48,8 @@ def seeds(job: CheckedJob) -> Iterator[Finding]:
 
 
 def narrow_clip(job: CheckedJob) -> Iterator[Finding]:
+    """Find a clip range so narrow that the rounding differences between engine and trainer exceed
+    it."""
     rl = job.resolved.sections.rl
     if rl.clip_against == "engine" and max(rl.clip_ratio_low, rl.clip_ratio_high) <= WIDE_CLIP:
         yield job.mistake(
@@ -58,6 +62,7 @@ def narrow_clip(job: CheckedJob) -> Iterator[Finding]:
 
 
 def initial_weights(job: CheckedJob) -> Iterator[Finding]:
+    """Find initial weights in a job without checkpoints, which is what would load them."""
     keys = "checkpoint.initial_load_path", "checkpoint.enable"
     if job.resolved.get(keys[0]) and not job.resolved.get(keys[1]):
         rule = (
@@ -68,7 +73,8 @@ def initial_weights(job: CheckedJob) -> Iterator[Finding]:
 
 
 def inherited_dtype(job: CheckedJob) -> Iterator[Finding]:
-    """A file for LoRA may store the frozen base in bfloat16."""
+    """Find bfloat16 weights in a job whose LoRA was turned off by a flag. A file for LoRA may store
+    the frozen base so."""
     resolved, keys = job.resolved, ("training.dtype", "lora.rank")
     dtype, rank = (resolved.origins[key].source is Source.COMMAND_LINE for key in keys)
     trains_all = rank and not resolved.sections.lora.enabled
@@ -93,6 +99,7 @@ def line_breaks(job: CheckedJob) -> Iterator[Finding]:
 
 
 def short_context(job: CheckedJob) -> Iterator[Finding]:
+    """Find engines whose context is shorter than the job's longest sample."""
     rollout = job.resolved.sections.rollout
     longest = rollout.max_prompt_tokens + rollout.max_response_tokens
     for group in filter(takes_versions, engine_groups(rollout)):

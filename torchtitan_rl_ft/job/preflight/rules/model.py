@@ -34,8 +34,11 @@ WEIGHT_FILES = (WEIGHTS_FILE, INDEX_FILE)
 
 
 def model_directory(job: CheckedJob) -> Iterator[Finding]:
-    """A missing directory is only a warning (`suspicious.py`) until the job starts. A hub model
-    is checked when it is fetched."""
+    """Check that the job names a model which it can use.
+
+    A missing directory is only a warning (`suspicious.py`) until the job starts. A hub model is
+    checked when it is fetched.
+    """
     model = job.resolved.sections.model
     path = model.hf_assets_path
     own_flavors = ("tiny", "hf")
@@ -87,6 +90,7 @@ def context(job: CheckedJob) -> Iterator[Finding]:
 
 
 def unapplied_adapter(job: CheckedJob) -> Iterator[Finding]:
+    """Find an adapter beside the model's weights, which the job would ignore."""
     with contextlib.suppress(OSError):  # a problem
         text = unused_adapter(job.resolved, source_folder(job.resolved))
         if text:
@@ -94,6 +98,8 @@ def unapplied_adapter(job: CheckedJob) -> Iterator[Finding]:
 
 
 def _missing_files(job: CheckedJob, path: str) -> Iterator[str]:
+    """Name what the folder lacks: its config, its tokenizer or its weights."""
+
     def has(*names: str) -> bool:
         return any(job.machine.exists(f"{path}/{name}") for name in names)
 
@@ -107,6 +113,7 @@ def _missing_files(job: CheckedJob, path: str) -> Iterator[str]:
 
 
 def _instead_of_config(folder: Path) -> str:
+    """Say what a folder without a config.json holds instead, which shows what the user meant."""
     if (folder / "config.json").is_symlink():
         return " (it is a broken link; copy a folder out of the hub cache with `cp -rL`)"
     if (folder / ADAPTER_FILE).exists():
@@ -116,6 +123,7 @@ def _instead_of_config(folder: Path) -> str:
 
 
 def _hint(path: Path) -> str:
+    """Suggest a folder with a similar name, or else the form of a hub name."""
     with contextlib.suppress(OSError):
         similar = near_miss(path.name, os.listdir(path.parent))
         if similar:

@@ -14,6 +14,7 @@ OTEL_MODULES = ("opentelemetry.sdk", "opentelemetry.exporter.otlp.proto.http")
 
 
 def otel(job: CheckedJob) -> Iterator[Finding]:
+    """Check the collector's URL, and that OpenTelemetry is installed."""
     endpoint = job.resolved.sections.otel.endpoint
     if not endpoint:
         return
@@ -29,6 +30,7 @@ def otel(job: CheckedJob) -> Iterator[Finding]:
 
 
 def metric_sinks(job: CheckedJob) -> Iterator[Finding]:
+    """Check that the libraries of the enabled sinks are installed."""
     yield from job.positive("metrics", "log_freq")
     for key, module in (("enable_wandb", "wandb"), ("enable_tensorboard", "tensorboard")):
         path = f"metrics.{key}"
@@ -41,6 +43,8 @@ def on_event(job: CheckedJob) -> Iterator[Finding]:
 
 
 def hidden_values(job: CheckedJob) -> Iterator[Finding]:
+    """Refuse a value that a mirror has hidden as a possible secret, in a run that was
+    downloaded."""
     for key in load_schema().all_keys():
         if HIDDEN in str(job.resolved.get(key.path)):
             rule = f"the mirror gets no text that may be a secret, so set --{key.path} again"
@@ -48,6 +52,7 @@ def hidden_values(job: CheckedJob) -> Iterator[Finding]:
 
 
 def profiles(job: CheckedJob) -> Iterator[Finding]:
+    """Check that the profiled steps occur, and that only one profiler is on."""
     path = "observability.profile_steps"
     try:
         steps = parse_steps(job.resolved.sections.observability.profile_steps)

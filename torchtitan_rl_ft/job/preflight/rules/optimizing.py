@@ -23,7 +23,11 @@ def mistakes(job: CheckedJob) -> Iterator[Finding]:
 
 
 def warnings(job: CheckedJob) -> Iterator[Finding]:
-    """One flag may turn a file's decay off, or shorten the run for a trial."""
+    """Warn of a decay that is asked for and does not happen.
+
+    This refuses nothing, because one flag may turn a file's decay off, or shorten the run for a
+    trial.
+    """
     resolved = job.resolved
     asked = decay.named_by(resolved)
     if asked and not decay.decays(resolved):
@@ -36,6 +40,7 @@ def warnings(job: CheckedJob) -> Iterator[Finding]:
 
 
 def _schedule(job: CheckedJob) -> Iterator[Finding]:
+    """Find a schedule that never decays, or that reaches 0 before the job ends."""
     resolved = job.resolved
     ratio, total = resolved.get(decay.RATIO), resolved.get(decay.TOTAL)
     if (ratio or 0) < 0:
@@ -51,6 +56,7 @@ def _schedule(job: CheckedJob) -> Iterator[Finding]:
 
 
 def _arguments(job: CheckedJob) -> Iterator[Finding]:
+    """Find arguments of an optimizer that PyTorch would ignore, or that other keys override."""
     get = job.resolved.get
     groups = [(g["optimizer_name"], {"lr", *g.get("optimizer_kwargs", ())}) for g in get(_GROUPS)]
     for name, arguments in groups:

@@ -14,6 +14,7 @@ from torchtitan_rl_ft.job.preflight.rules.job import CheckedJob
 
 
 def early_exits(job: CheckedJob) -> Iterator[Finding]:
+    """Refuse an early exit in a job that saves nothing to resume from."""
     keys = ("exit_signal_handler", "adlr_autoresume", "exit_duration_in_mins", "exit_interval")
     for path in filter(job.resolved.get, (f"recovery.{key}" for key in keys)):
         if debug_mode(job.resolved.sections.rollout) is not DebugMode.NONE:
@@ -28,6 +29,7 @@ def early_exits(job: CheckedJob) -> Iterator[Finding]:
 
 
 def standby_trainers(job: CheckedJob) -> Iterator[Finding]:
+    """Check that a standby has a trainer to replace, and devices to wait on or to borrow."""
     standby, rollout = job.resolved.sections.recovery.standby, job.resolved.sections.rollout
     key = "recovery.standby"
     if standby == "none":
@@ -54,6 +56,7 @@ def standby_trainers(job: CheckedJob) -> Iterator[Finding]:
 
 
 def phase_timeouts(job: CheckedJob) -> Iterator[Finding]:
+    """Check the syntax of `recovery.phase_timeouts`, and that each name is a trainer's phase."""
     try:
         timeouts_s = parse_phase_timeouts(job.resolved.sections.recovery.phase_timeouts)
     except ValueError as e:
@@ -71,6 +74,7 @@ def phase_timeouts(job: CheckedJob) -> Iterator[Finding]:
 
 
 def numeric_guards(job: CheckedJob) -> Iterator[Finding]:
+    """Refuse guards that compare replica groups, in a job without two that should be equal."""
     recovery, ft = job.resolved.sections.recovery, job.resolved.sections.fault_tolerance
     alone = not ft.enable or ft.replica_groups < 2
     for key, on in (
@@ -94,7 +98,8 @@ def numeric_guards(job: CheckedJob) -> Iterator[Finding]:
 
 
 def chaos(job: CheckedJob) -> Iterator[Finding]:
-    """The command parses the faults themselves, because this layer cannot import `chaos`."""
+    """Refuse chaos that has nothing to inject. The command parses the faults themselves, because
+    this layer cannot import `chaos`."""
     section = job.resolved.sections.chaos
     planned = section.faults or section.mtbf_s or section.replay
     if section.enable and section.mtbf_faults and not planned:

@@ -30,6 +30,7 @@ def torchft_installed(job: CheckedJob) -> Iterator[Finding]:
 
 
 def replica_groups(job: CheckedJob) -> Iterator[Finding]:
+    """Check the number of groups against fault tolerance, the minimum and this group's id."""
     ft, groups = job.resolved.sections.fault_tolerance, f"{FT}.replica_groups"
     yield from _process_group(job)
     if ":" in ft.heal_address and not has_port(ft.heal_address):
@@ -51,6 +52,7 @@ def replica_groups(job: CheckedJob) -> Iterator[Finding]:
 
 
 def _process_group(job: CheckedJob) -> Iterator[Finding]:
+    """Check the back end over which the groups sum their gradients."""
     ft, key = job.resolved.sections.fault_tolerance, f"{FT}.process_group"
     if ft.process_group not in PROCESS_GROUPS:
         hint = near_miss(ft.process_group, PROCESS_GROUPS)
@@ -64,7 +66,10 @@ def _process_group(job: CheckedJob) -> Iterator[Finding]:
 
 
 def needed_gpus(job: CheckedJob) -> Iterator[Finding]:
-    """For a process that is about to start trainers. Other roles and `check` may lack GPUs."""
+    """Refuse settings that need GPUs, for a process that is about to start trainers without any.
+
+    This is not among the rules on keys, because other roles and `check` may lack GPUs.
+    """
     if not job.plan.trains or on_gpus(job.resolved.values):
         return
     offload = "training.enable_cpu_offload"
@@ -116,6 +121,7 @@ def warnings(job: CheckedJob) -> Iterator[Finding]:
 
 
 def semi_sync(job: CheckedJob) -> Iterator[Finding]:
+    """Check the method of semi-sync training, and the ranges of the keys that only it reads."""
     ft, key = job.resolved.sections.fault_tolerance, f"{FT}.semi_sync_method"
     method = ft.semi_sync_method
     if method is None:
@@ -134,6 +140,8 @@ def semi_sync(job: CheckedJob) -> Iterator[Finding]:
 
 
 def _fragments(job: CheckedJob) -> Iterator[Finding]:
+    """Check that the model's fragments divide a window evenly, and that each is merged before the
+    next is sent."""
     ft = job.resolved.sections.fault_tolerance
     named = len(ft.module_fqns_per_model_fragment)
     if named and ft.num_fragments not in (1, named):

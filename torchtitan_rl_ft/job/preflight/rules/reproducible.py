@@ -17,6 +17,7 @@ _Obstacle = tuple[str, str]
 
 
 def mistakes(job: CheckedJob) -> Iterator[Finding]:
+    """Find each setting that rules reproducibility out, and say how it does."""
     resolved = job.resolved
     if not resolved.get(KEY):
         return
@@ -29,6 +30,7 @@ def mistakes(job: CheckedJob) -> Iterator[Finding]:
 
 
 def _of_trainers(job: Resolved) -> Iterator[_Obstacle]:
+    """Yield the settings with which the same batch could give other weights."""
     ft = job.sections.fault_tolerance
     if job.get("debug.deterministic_warn_only"):
         yield "debug.deterministic_warn_only", "trainers could use nondeterministic operators"
@@ -39,6 +41,7 @@ def _of_trainers(job: Resolved) -> Iterator[_Obstacle]:
 
 
 def _of_generation(job: Resolved) -> Iterator[_Obstacle]:
+    """Yield the settings with which the same weights could give other samples."""
     rollout = job.sections.rollout
     if job.sections.rl.mode != "sync":
         yield "rl.mode", "timing decides which weights sample a prompt"

@@ -13,6 +13,7 @@ from torchtitan_rl_ft.job.preflight.rules.job import CheckedJob
 
 
 def parallelism(job: CheckedJob) -> Iterator[Finding]:
+    """Check that the parallel degrees multiply to a group's ranks, and divide the sequence."""
     get, ft = job.resolved.get, job.resolved.sections.fault_tolerance
     degrees = [
         f"parallelism.{name}"
@@ -53,7 +54,8 @@ def parallelism(job: CheckedJob) -> Iterator[Finding]:
 
 
 def expert_parallelism(job: CheckedJob) -> Iterator[Finding]:
-    """What needs no model folder. `check_experts` compares the degree with the model."""
+    """Check the expert degree against the ranks. `check_experts` compares it with the model, once
+    that has a folder."""
     get, ranks = job.resolved.get, "fault_tolerance.ranks_per_group"
     degree, copies = get(experts.DEGREE), get("parallelism.data_parallel_replicate_degree")
     yield from job.positive("parallelism", "expert_parallel_degree")
@@ -69,6 +71,7 @@ def expert_parallelism(job: CheckedJob) -> Iterator[Finding]:
 
 
 def batch(job: CheckedJob) -> Iterator[Finding]:
+    """Check that a batch divides evenly over the data-parallel ranks of a manual layout."""
     rl, ft = job.resolved.sections.rl, job.resolved.sections.fault_tolerance
     yield from job.positive("training", "local_batch_size", "seq_len")
     for problem in job.positive("training", "steps"):
@@ -93,6 +96,7 @@ def batch(job: CheckedJob) -> Iterator[Finding]:
 
 
 def lengths(job: CheckedJob) -> Iterator[Finding]:
+    """Check that the longest sample fits a sequence, and that no set's limit exceeds the job's."""
     rollout = job.resolved.sections.rollout
     longest = rollout.max_prompt_tokens + rollout.max_response_tokens
     if longest > job.resolved.get("training.seq_len"):

@@ -18,6 +18,7 @@ def warnings(job: CheckedJob) -> Iterator[Finding]:
 
 
 def _inputs(job: CheckedJob) -> Iterator[Finding]:
+    """Warn of a job file without effect, and of a model that is not there yet."""
     file = job.resolved.sections.job.config_file
     if file and not any(origin.source is Source.FILE for origin in job.resolved.origins.values()):
         yield warning(f"{file} sets nothing: it is empty, or the command line overrides all of it")
@@ -27,6 +28,7 @@ def _inputs(job: CheckedJob) -> Iterator[Finding]:
 
 
 def _learning(job: CheckedJob) -> Iterator[Finding]:
+    """Warn of values that weaken or bias training."""
     sections = job.resolved.sections
     if job.resolved.origins["rl.groups_per_step"].lowered_from:
         yield job.warning("the batch is smaller than requested", "rl.groups_per_step")
@@ -58,6 +60,7 @@ def _learning(job: CheckedJob) -> Iterator[Finding]:
 
 
 def _loss(job: CheckedJob) -> Iterator[Finding]:
+    """Warn of a loss that differs from others only in a clip which this job never applies."""
     rl = job.resolved.sections.rl
     if not (rl.clips or rl.loss_function) and rl.loss != "grpo":
         yield job.warning(
@@ -69,6 +72,7 @@ def _loss(job: CheckedJob) -> Iterator[Finding]:
 
 
 def _fault_tolerance(job: CheckedJob) -> Iterator[Finding]:
+    """Warn of values with which a fault costs more, and of streaming that saves no time."""
     get, sections = job.resolved.get, job.resolved.sections
     ft, rollout = sections.fault_tolerance, sections.rollout
     if not rollout.journal and debug_mode(rollout) is DebugMode.NONE:
@@ -100,6 +104,7 @@ def _fault_tolerance(job: CheckedJob) -> Iterator[Finding]:
 
 
 def _serving(job: CheckedJob) -> Iterator[Finding]:
+    """Warn of values that expose the weights, leave engines idle, or replace healthy ones."""
     rollout = job.resolved.sections.rollout
     if job.resolved.sections.weights.ucx_devices == "all" and rollout.weight_transport != "disk":
         yield job.warning(

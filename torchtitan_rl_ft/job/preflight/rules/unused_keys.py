@@ -1,4 +1,7 @@
-"""Keys that are set but have no effect, given the job's other keys."""
+"""Keys that are set but have no effect, given the job's other keys.
+
+Each key's marker (config/markers.py) says when it has none, and how much that matters.
+"""
 
 from __future__ import annotations
 
@@ -12,6 +15,7 @@ from torchtitan_rl_ft.job.preflight.rules.job import CheckedJob
 
 
 def problems(job: CheckedJob) -> Iterator[Finding]:
+    """Refuse the keys whose markers forbid a value without effect."""
     for key, needed in load_schema().markers(Needs):
         if job.resolved.get(key.path) and not job.resolved.get(needed.path):
             yield refusal(_message(job, key.path, needed.path))
@@ -23,6 +27,7 @@ def problems(job: CheckedJob) -> Iterator[Finding]:
 
 
 def mistakes(job: CheckedJob) -> Iterator[Finding]:
+    """Find a key that tunes a feature which the user has forgotten to turn on."""
     for path, marker in _idle(job, Tunes, changed=True):
         if _is_forgotten(job, marker):
             cause = marker.condition.cause
@@ -30,12 +35,15 @@ def mistakes(job: CheckedJob) -> Iterator[Finding]:
 
 
 def warnings(job: CheckedJob) -> Iterator[Finding]:
+    """Warn of the other keys without effect, such as those of a feature that the user has turned
+    off."""
     for path, marker in (*_idle(job, Refused, changed=False), *_idle(job, Unused, changed=True)):
         if not _is_forgotten(job, marker):
             yield warning(_message(job, path, marker.condition.cause))
 
 
 def _is_forgotten(job: CheckedJob, marker: Refused | Unused) -> bool:
+    """Whether the key tunes a feature that is off only by default."""
     return isinstance(marker, Tunes) and not job.resolved.given(marker.condition.cause)
 
 

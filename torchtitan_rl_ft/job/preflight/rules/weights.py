@@ -19,6 +19,7 @@ _NAMES = re.compile(r"[A-Za-z0-9_.:@-]+(,[A-Za-z0-9_.:@-]+)*")
 
 
 def transport(job: CheckedJob) -> Iterator[Finding]:
+    """Refuse a transport that the job's engines or its installed libraries cannot use."""
     rollout = job.resolved.sections.rollout
     if job.plan.on_cluster:
         yield from _on_cluster(job)
@@ -44,6 +45,7 @@ def transport(job: CheckedJob) -> Iterator[Finding]:
 
 
 def _on_cluster(job: CheckedJob) -> Iterator[Finding]:
+    """Refuse what weight servers cannot do on a cluster, where each node has exactly one."""
     rollout, weights = job.resolved.sections.rollout, job.resolved.sections.weights
     if rollout.weight_transport == "disk":
         return
