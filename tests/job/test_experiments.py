@@ -19,10 +19,11 @@ from torchtitan_rl_ft.base.run_folder import CALLER_ENV, CALLER_ID_ENV, RunFolde
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.resolve import Resolved, resolve
 from torchtitan_rl_ft.config.schema.keys import load_schema
-from torchtitan_rl_ft.job import experiment, failed_code, rescoring, run_lock, setup
+from torchtitan_rl_ft.job import experiment, rescoring, run_lock, setup
 from torchtitan_rl_ft.job.preflight.inputs import opened
 from torchtitan_rl_ft.job.resuming import Resume, step_to_compare
 from torchtitan_rl_ft.job.roles import supervisor
+from torchtitan_rl_ft.job.rollout_failures import noting_failed_code
 from torchtitan_rl_ft.journal.episode_turns import TurnRow
 from torchtitan_rl_ft.journal.samples import SampleChunk
 from torchtitan_rl_ft.journal.store import Journal, NewGroup
@@ -190,7 +191,7 @@ def test_a_reward_that_was_allowed_to_evaluate_may_not_train():
 
 
 def fail_in(call):
-    with pytest.raises(Exception), failed_code.noting(configured()):  # noqa: B017
+    with pytest.raises(Exception), noting_failed_code(configured()):  # noqa: B017
         call()
 
 
@@ -233,7 +234,7 @@ def test_a_worker_tells_which_plugin_it_cannot_load():
 
 def test_a_failure_that_a_restart_has_cured_excuses_nothing():
     fail_in(keep_failing)
-    with failed_code.noting(configured()):
+    with noting_failed_code(configured()):
         REWARDS["code"]()
     assert "another reward" in refusal()
 

@@ -15,7 +15,7 @@ from torchtitan_rl_ft.base.events.log import EventList, Kind
 from torchtitan_rl_ft.base.files import write_atomic
 from torchtitan_rl_ft.base.run_folder import RunFolder
 from torchtitan_rl_ft.config.resolve import resolve
-from torchtitan_rl_ft.job.upgrade import records
+from torchtitan_rl_ft.job.upgrade.folder import wandb_id
 from torchtitan_rl_ft.reports.metric_sinks import Follower, MetricSinks, standing
 from torchtitan_rl_ft.reports.sinks import evaluation_of, settings_of
 from torchtitan_rl_ft.reports.tensorboard_sink import TensorBoardSink
@@ -373,7 +373,7 @@ def test_a_run_of_an_earlier_release_keeps_its_wandb_id(tmp_path):
     folder = RunFolder(tmp_path / "run")
     (folder.path / "wandb").mkdir(parents=True)
     (folder.path / "wandb/.written.json").touch()
-    records.wandb_id(resolve([f"--job.dump_folder={folder.path}"]))
+    wandb_id(resolve([f"--job.dump_folder={folder.path}"]))
     released = f"run-{hashlib.sha256(str(folder.path).encode()).hexdigest()[:8]}"
     assert [run_id(folder, "a", 0, resumed=True) for _ in range(2)] == [released] * 2
     assert run_id(folder, "b", 0, resumed=False) != released

@@ -9,7 +9,7 @@ import torch
 
 from torchtitan_rl_ft.base.liveness import clock
 from torchtitan_rl_ft.base.run_folder import REPLICA_ENV, RunFolder
-from torchtitan_rl_ft.job.upgrade import records
+from torchtitan_rl_ft.job.upgrade.folder import trainer_memory
 from torchtitan_rl_ft.trainer.errors import PassTooLarge, until_it_fits
 from torchtitan_rl_ft.trainer.group_link import GroupLink
 from torchtitan_rl_ft.trainer.losses.batching import MicroBatcher
@@ -202,7 +202,7 @@ def test_records_without_a_history_hold_until_their_size_has_grown(group, tmp_pa
     for name, tokens in (("trainer-0.0", 400), ("trainer-0.1", 200)):
         record = {"micro_batch_tokens": tokens, "full_checkpointing": False}
         (tmp_path / "memory" / own.name.replace("trainer-0.0", name)).write_text(json.dumps(record))
-    records.trainer_memory(SimpleNamespace(run_folder=SimpleNamespace(path=tmp_path)))
+    trainer_memory(SimpleNamespace(run_folder=SimpleNamespace(path=tmp_path)))
     group.start()
     assert group.batcher.limit == 200 and group.said("earlier in this run")
     group.train(6)

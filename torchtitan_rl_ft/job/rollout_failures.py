@@ -1,22 +1,35 @@
-"""Decides which errors of the rollout role end the job instead of restarting the role."""
+"""What an error of the rollout role means for its job, and for the run's next one.
+
+An error that a restart would repeat ends the job. If it comes from the user's code, the next job
+may have other code there without counting as another experiment.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import traceback
+from collections.abc import Generator
 
 from torchtitan_rl_ft.base.exit_codes import ExitCode
 from torchtitan_rl_ft.base.host.log_tail import last_lines
 from torchtitan_rl_ft.base.run_folder import RunFolder, start_count
 from torchtitan_rl_ft.base.session_folder import Owner
 from torchtitan_rl_ft.base.storage.errors import storage_failure
+from torchtitan_rl_ft.config.derived.plugin_spec import PluginSpec
 from torchtitan_rl_ft.config.errors import ConfigError
+from torchtitan_rl_ft.config.resolve import Resolved
+from torchtitan_rl_ft.job import experiment, user_code
 from torchtitan_rl_ft.journal.ledger import Ledger
 from torchtitan_rl_ft.models.images.packs import ImageLost
 from torchtitan_rl_ft.rollout.starvation import NothingToLearn, RolloutStalled
 from torchtitan_rl_ft.supervisor import fatal
 from torchtitan_rl_ft.supervisor.exits import note_of
+from torchtitan_rl_ft.task.plugins.failures import wrapped
 from torchtitan_rl_ft.task.plugins.loading import describe_error
+from torchtitan_rl_ft.task.plugins.retries import CallsKeepFailing
+from torchtitan_rl_ft.task.plugins.sources import is_users
+from torchtitan_rl_ft.task.plugins.workers.process import WorkerRefused
 from torchtitan_rl_ft.weights.export.writer import ExportError
 
 POLL_S = 0.5
@@ -57,3 +70,35 @@ async def stop_trainers_when_fatal(folder: RunFolder, ledger: Ledger) -> None:
     while (found := fatal.declared(folder)) is None:
         await asyncio.sleep(POLL_S)
     ledger.fail(found.cause)
+
+
+@contextlib.contextmanager
+def noting_failed_code(job: Resolved) -> Generator[None]:
+    """Note in which of the user's code the block fails, because the next job may have mended it.
+
+    A role that starts again withdraws the note of its predecessor.
+    """
+    _note(job, None)
+    try:
+        yield
+    except Exception as e:
+        _note(job, _failed_in(job, e))
+        raise
+
+
+def _note(job: Resolved, failed: list[str] | None) -> None:
+    with contextlib.suppress(OSError, ConfigError):  # a mended reward then needs allow_changes
+        experiment.note_failure(job.run_folder, failed)
+
+
+def _failed_in(job: Resolved, error: Exception) -> list[str] | None:
+    """An error of a worker carries its plug-ins, and one of this process has the user's frames."""
+    errors = list(wrapped(error))
+    of_workers = [e for e in errors if isinstance(e, CallsKeepFailing | WorkerRefused)]
+    frames = (frame for e in errors for frame, _ in traceback.walk_tb(e.__traceback__))
+    files = {frame.f_code.co_filename for frame in frames}
+    found = {file for file in files if file.endswith(".py") and is_users(file)}
+    by_key = user_code.with_libraries(job)
+    for name in (name for e in of_workers for name in e.plugins):
+        found.update(spec.key for spec in by_key.get(name, [PluginSpec.parse(name)]) if spec.key)
+    return sorted(found) if found or of_workers else None

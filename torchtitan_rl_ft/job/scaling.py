@@ -1,8 +1,8 @@
 """The supervisor's side of `torchtitan scale`: adds and removes replica groups and engines. It
 also moves groups off nodes that are being drained, and tells Ray's autoscaler the job's size.
 
-A change lasts for this job only. A group that is removed leaves at a step boundary, when the
-ledger tells it to. A new one heals from the others, as a restarted group does.
+The stored configuration stays as it is. A group that is removed leaves at a step boundary, when
+the ledger tells it to. A new one heals from the others, as a restarted group does.
 """
 
 from __future__ import annotations

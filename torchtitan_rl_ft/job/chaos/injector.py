@@ -13,7 +13,7 @@ import threading
 import time
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
@@ -25,9 +25,8 @@ from torchtitan_rl_ft.job.chaos import failing_reduce, faults
 from torchtitan_rl_ft.job.chaos.holds import Holds, NotPossible, Poll
 from torchtitan_rl_ft.job.chaos.injection_log import InjectionLog
 from torchtitan_rl_ft.job.chaos.orders import Orders
-from torchtitan_rl_ft.job.chaos.plan import BATCH, Fault, FaultKind, When
+from torchtitan_rl_ft.job.chaos.plan import BATCH, Fault, FaultKind, Span, When
 from torchtitan_rl_ft.job.chaos.schedule import Due, Schedule
-from torchtitan_rl_ft.job.chaos.strikes import Strikes
 from torchtitan_rl_ft.job.chaos.targets import Targets, Victim
 from torchtitan_rl_ft.supervisor.launchers.base import PlaceLost
 
@@ -41,6 +40,49 @@ TARGET_POLL_S = 0.5
 
 HOLD_POLL_S = 0.05
 """The interval between polls of a lasting fault."""
+
+
+@dataclass
+class _Strike:
+    part: str
+    step: int
+    wall_s: float
+    committed: int = 0  # the last commit since
+    replaced: bool = False
+
+
+class _Strikes:
+    """Follows each order that has struck, to tell when its span has passed."""
+
+    def __init__(self) -> None:
+        self._by_order: dict[str, _Strike] = {}
+
+    def __contains__(self, order: str) -> bool:
+        return order in self._by_order
+
+    def see(self, line: Mapping[str, Any]) -> None:
+        """Take the next line of events.jsonl."""
+        kind, data = line.get("kind"), line.get("data", {})
+        part = str(data.get("subject", line.get("name"))).partition(".")[0]
+        if kind == Kind.CHAOS and data.get("order"):
+            self._by_order[data["order"]] = _Strike(part, line["step"], line["wall_s"])
+        elif kind == Kind.COMMIT:
+            for strike in self._by_order.values():
+                strike.committed = int(line.get("step") or 0)
+        elif kind in (Kind.EXIT, Kind.SPAWN):
+            for strike in self._by_order.values():
+                strike.replaced |= strike.part == part
+
+    def over(self, order: str, fault: Fault, wall_s: float) -> bool:
+        """Whether the fault has struck, and its span has passed."""
+        strike = self._by_order.get(order)
+        if strike is None:
+            return False
+        if fault.span is Span.PROCESS:
+            return strike.replaced
+        if fault.span is Span.ONCE or fault.steps:
+            return strike.committed >= strike.step + max(fault.steps, 1) - 1
+        return fault.duration_s is not None and wall_s >= strike.wall_s + fault.duration_s
 
 
 class Injector:
@@ -64,7 +106,7 @@ class Injector:
         self._holding: list[threading.Thread] = []
         self._writing = threading.Lock()
         self._searched_mono_s: dict[str, float] = {}  # the last failed search for a target
-        self._orders, self._strikes = Orders(folder), Strikes()
+        self._orders, self._strikes = Orders(folder), _Strikes()
         self._ordered: dict[str, tuple[str, Fault]] = {}  # open orders and their names, by key
         self._struck: set[str] = set()  # the keys of closed orders that have struck
         self.on_strike: Callable[[Mapping[str, Any]], None] = lambda line: None

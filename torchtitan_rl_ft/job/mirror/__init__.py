@@ -5,7 +5,8 @@ progress.py     whether an upload advances
 manifest.py     the stored format
 lineage.py      whether a mirror is this folder's, and which of the two is further on
 identity.py     whether a job is the same experiment
-capture.py      the files of a running job at one moment, without secrets
+capture.py      the files of a running job at one moment
+withholding.py  takes error texts and secrets out of them
 claim.py        which job may write
 blocks.py       reads, verifies and sends files
 exports.py      the names of exports, and which of them stay

@@ -14,9 +14,11 @@ from torchtitan_rl_ft.config.planning.job_plan import Host, JobPlan, Nodes, layo
 from torchtitan_rl_ft.config.planning.layout.choices import recorded_layout
 from torchtitan_rl_ft.config.planning.step_time import transfer_rounds
 from torchtitan_rl_ft.config.resolve import Resolved
-from torchtitan_rl_ft.job.preflight import bad_nodes, rdma
+from torchtitan_rl_ft.config.sections.weights import WeightsSection
+from torchtitan_rl_ft.job.preflight import bad_nodes
 from torchtitan_rl_ft.job.preflight.auto_layout import Chosen, Planner
 from torchtitan_rl_ft.job.preflight.node_facts import SurveyedNode
+from torchtitan_rl_ft.job.preflight.probes import first_problem
 from torchtitan_rl_ft.job.preflight.rules.cluster import spanning_problem
 from torchtitan_rl_ft.supervisor.launchers.node_health import Node
 
@@ -24,6 +26,16 @@ _BUSY = "draining, or held by other jobs or sessions"
 MORE_ROOM = (
     "add nodes or wait longer for them (cluster.join_timeout_s), or lower rollout.engines, "
     "fault_tolerance.replica_groups or fault_tolerance.ranks_per_group"
+)
+
+
+_RDMA_REMEDY = (
+    'set weights.ucx_devices = "rdma" if that network is private, or weights.ucx_tls = "tcp" to '
+    "keep TCP"
+)
+_LOCK_LIMIT = (
+    "locked memory is limited, and RDMA locks the weights several times for each port: start Ray "
+    "after `ulimit -l unlimited`, or give its container the capability IPC_LOCK"
 )
 
 
@@ -129,7 +141,7 @@ class ClusterLayout:
         yield from cluster_placement.single_points_of_failure(self.plan)
         if self.plan.publishes_to_memory and transfer_rounds(self.plan.nodes):
             with_devices = [m for m in self.members if m.node.total.get(self.resource)]
-            yield from rdma.warnings(self.resolved.sections.weights, with_devices)
+            yield from _rdma_warnings(self.resolved.sections.weights, with_devices)
         yield from self._shrunk(self.plan)
 
     def _shrunk(self, plan: JobPlan) -> Iterator[str]:
@@ -156,3 +168,34 @@ def _needs_gpus(resolved: Resolved) -> bool:
     return resolved.sections.job.use_gpus and (
         nccl or had_gpus or resolved.sections.cluster.autoscale
     )
+
+
+def _rdma_warnings(weights: WeightsSection, nodes: Sequence[SurveyedNode]) -> Iterator[str]:
+    """Warn of weights that cross nodes by TCP although RDMA is there, and of a limit on locked
+    memory.
+
+    Call this for a job whose weights cross nodes. `nodes` are those that may get a weight server.
+    """
+    if weights.tls_excludes_rdma:  # the user has chosen TCP
+        return
+    using = [m for m in nodes if _uses_rdma(weights, m)]
+    text = first_problem((m.node.name, _LOCK_LIMIT) for m in using if m.limits_locked_memory)
+    if text:
+        yield text
+    lacking = [m.node.name for m in nodes if not m.rdma_ports]
+    # With "rdma", the check of each node refuses one that lacks ports.
+    if weights.ucx_devices == "rdma" or len(using) == len(nodes) or len(nodes) - len(lacking) < 2:
+        return
+    text = f"{'some ' if using else ''}weights cross nodes by TCP, although"
+    if lacking:
+        yield (
+            f"{text} all nodes but {listed(lacking)} have active RDMA ports: repair or exclude "
+            f"those (cluster.exclude_nodes) and {_RDMA_REMEDY}"
+        )
+    else:
+        yield f"{text} the nodes have RDMA devices: {_RDMA_REMEDY}"
+
+
+def _uses_rdma(weights: WeightsSection, member: SurveyedNode) -> bool:
+    named = set(weights.ucx_devices.split(","))
+    return any(named & {"all", "rdma", port} for port in member.rdma_ports)

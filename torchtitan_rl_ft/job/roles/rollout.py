@@ -42,13 +42,16 @@ from torchtitan_rl_ft.config.derived.token_records import needed_kinds
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.planning import concurrency
 from torchtitan_rl_ft.config.planning.job_plan import JobPlan
-from torchtitan_rl_ft.job import failed_code
 from torchtitan_rl_ft.job.preflight.input_checks import applying
 from torchtitan_rl_ft.job.preflight.input_checks.opened import Inputs
 from torchtitan_rl_ft.job.preflight.input_checks.rewards import WrongReward, check_once_per_job
 from torchtitan_rl_ft.job.preflight.rules.evaluation import require_context
 from torchtitan_rl_ft.job.preflight.table import IMAGES, SETTINGS
-from torchtitan_rl_ft.job.rollout_failures import end_job_if_deterministic, stop_trainers_when_fatal
+from torchtitan_rl_ft.job.rollout_failures import (
+    end_job_if_deterministic,
+    noting_failed_code,
+    stop_trainers_when_fatal,
+)
 from torchtitan_rl_ft.journal import service as ledger_service
 from torchtitan_rl_ft.journal.checkpoints import checker, finder
 from torchtitan_rl_ft.journal.dump_files import DumpInvalid, DumpWriteError
@@ -164,7 +167,7 @@ async def _run(resolved: Resolved, folder: RunFolder, events: EventLog) -> int:
     async with contextlib.AsyncExitStack() as stack:
         plugged, request = None, EvalRequest.of(resolved)
         if plan.generates:
-            with failed_code.noting(resolved):
+            with noting_failed_code(resolved):
                 plugged = await _load_plugins(
                     resolved,
                     codec,
@@ -230,7 +233,7 @@ async def _run(resolved: Resolved, folder: RunFolder, events: EventLog) -> int:
         if profiles is not None:
             profiles.begin(ledger.changed)
             stack.callback(profiles.cancel)
-        with failed_code.noting(resolved):
+        with noting_failed_code(resolved):
             await _drive(driver, ledger, folder)
         if profiles is not None:
             await profiles.finish(sections.rollout.cleanup_timeout)

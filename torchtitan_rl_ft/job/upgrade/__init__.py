@@ -10,9 +10,8 @@ get the same result in memory, through `run_format.from_upgrade`.
     allowed_stall.py     derives `recovery.allowed_stall_s` from the limits that a user had set
     data_keys.py         what a run guessed about its data, as explicit keys
     homes.py             the folders of a run
-    folder.py            rewrites a run folder, and its format number last
+    folder.py            rewrites a run folder's small records, and its format number last
     evaluations.py       the series of evaluations
-    records.py           the plug-in history, memory savings and the W&B id
     journal.py           a journal of format 2, when it is opened
     mirror.py            a mirror's manifests and claims of format 1, when they are read
     script_digests.py    the digests of a script's objects, which were of bytecode
@@ -21,7 +20,7 @@ get the same result in memory, through `run_format.from_upgrade`.
 These readers serve stored runs for as long as they last:
 
     math_problems.py     the source of the first math recipes
-    text_files.py        `data.guess_text` (with csv_header.py)
+    text_files.py        `data.guess_text`
     lenient_data.py      `data.lenient` (with guessed_columns.py and shared_questions.py)
     lenient_agents.py    `environment.lenient`
     json_source.py       `rl.data_source_as_json`
