@@ -1,4 +1,4 @@
-"""Sizes that must divide one another: degrees, batches, rows."""
+"""Sizes that must divide one another: degrees, batches, sequences."""
 
 from __future__ import annotations
 
