@@ -39,13 +39,13 @@ def script_objects(start: Start) -> Iterator[Finding]:
 
 
 def moved_imports(start: Start) -> Iterator[Finding]:
-    """Refuse the former names of three modules, unless an earlier release has run the code."""
+    """Refuse the former names of three modules, except in a run that has begun with them."""
     if start.plan.trains and not (start.downloads or _may_have_moved_imports(start.job)):
         yield from map(refusal, kept_imports.problems(start.code or user_code.read(start.job)))
 
 
 def _may_have_moved_imports(job: Resolved) -> bool:
-    """Whether the job's run is of an earlier format, or has had such imports since it was."""
+    """Whether the job's run is still to be upgraded, or its last job has had such imports."""
     if not holds_run(job):
         return False
     if is_due(job.run_folder):
