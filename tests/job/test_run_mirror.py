@@ -13,7 +13,9 @@ from pathlib import Path
 from unittest import mock
 
 import mirror_scene
+import numpy as np
 import pytest
+from journal_cases import accept, make_batch
 from mirror_scene import END, both_stores, content, flip, killed_at, objects, on_s3, state, tip
 from run_events import typed
 from s3_server import URL
@@ -37,10 +39,14 @@ from torchtitan_rl_ft.job.mirror.store import MirrorError, Store
 from torchtitan_rl_ft.job.mirror.upload import Uploader
 from torchtitan_rl_ft.job.resuming import Resume
 from torchtitan_rl_ft.journal.audit import audit
-from torchtitan_rl_ft.journal.samples import encode
+from torchtitan_rl_ft.journal.batch_records import RECORD_KEYS, place_arrays
+from torchtitan_rl_ft.journal.records import SealedBatch
+from torchtitan_rl_ft.journal.samples import SampleChunk, encode
 from torchtitan_rl_ft.journal.store import Journal, NewGroup
+from torchtitan_rl_ft.journal.token_records import SampleRecords, Track
 from torchtitan_rl_ft.models.files import has_weights
 from torchtitan_rl_ft.models.hub import HubModel
+from torchtitan_rl_ft.models.token_records.rows import Records
 from torchtitan_rl_ft.reports.alerts.selection import AlertSelection
 from torchtitan_rl_ft.reports.following import follower_of
 from torchtitan_rl_ft.reports.health import HealthLimits, health
@@ -64,6 +70,24 @@ def test_a_released_run_comes_back_in_another_folder(scene):
     shutil.rmtree(scene.run)
     assert state(new := scene.start("elsewhere")) == expected and tip(new) == 5
     assert list(read_events(new / "events.jsonl"))[-1].data == {"exit_code": 0}
+
+
+def test_the_records_of_tokens_come_back(scene):
+    records = SampleRecords({"kind": Track.of(Records.fixed(np.arange(6).reshape(3, 2)))})
+    with Journal.open(scene.run / "journal", events=EventList()) as journal:
+        sealed, accepted, pending = journal.issue([NewGroup({})] * 3, journal.cursor())
+        places = [journal.record_files.write(group, [records] * 2) for group in (sealed, accepted)]
+        accept(journal, [sealed, accepted])
+        batch = make_batch([sealed])
+        batch = SealedBatch(0, batch.arrays | place_arrays(places[0]), {RECORD_KEYS: ["kind"]})
+        batch_id = journal.seal(batch, [sealed]).batch_id
+        journal.keep_partials({pending: [SampleChunk(0, 0, [1], [0.0], [1], None, records)]})
+    scene.upload()
+    shutil.rmtree(scene.run)
+    with Journal.open(scene.start("elsewhere") / "journal", events=EventList()) as journal:
+        assert journal.batch(batch_id).sample_records("kind", 1) == records.tracks["kind"].joined()
+        assert journal.record_files.read(places[1]) == 2 * records.tobytes()
+        assert [chunk.records for chunk in journal.partial(pending)] == [records]
 
 
 @pytest.mark.extended
