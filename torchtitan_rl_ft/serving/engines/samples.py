@@ -173,7 +173,7 @@ class Leg:
     def _new_tokens(self, message: dict[str, Any], aborted: bool) -> tuple[int, bytes, bytes]:
         """The number of new tokens, their ids and their log-probs. A message holds either the new
         tokens or all of the leg. After an abort in SGLang's queue, it repeats the last token,
-        with that token's log-prob or, in earlier releases of SGLang, with all of them."""
+        with that token's log-prob or, in some versions of SGLang, with all of them."""
         meta = message["meta_info"]
         held, total = self.tokens, int(meta["completion_tokens"])
         new = total - held
