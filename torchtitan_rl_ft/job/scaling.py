@@ -23,7 +23,6 @@ from torchtitan_rl_ft.base.events import types as ev
 from torchtitan_rl_ft.base.files import write_atomic
 from torchtitan_rl_ft.base.rpc import server
 from torchtitan_rl_ft.base.rpc.client import (
-    Answer,
     Request,
     RoleClient,
     RoleRefused,
@@ -272,7 +271,9 @@ class Scaler:
         except (RoleRefused, RoleUnreachable) as e:
             logger.warning("%s: %s", request.route, e)
 
-    async def _call(self, role: str, request: Request[Answer], waits_s: float = 0.0) -> Answer:
+    async def _call[Answer](
+        self, role: str, request: Request[Answer], waits_s: float = 0.0
+    ) -> Answer:
         """Send a request to a role. `waits_s` is how long the route may wait before it answers."""
 
         def post() -> Answer:
