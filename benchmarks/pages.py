@@ -61,7 +61,7 @@ Every benchmark takes `--quick` for a short run, and `--out` for its result file
 simulator). It prints more figures than this page shows, and compares them with targets that we set.
 With `--verify`, it exits with 1 if it misses one.
 
-These longer checks have no stored result for this version:
+These checks have no stored result for this version:
 
 | benchmark | checks |
 | --- | --- |
@@ -69,6 +69,8 @@ These longer checks have no stored result for this version:
 | `silent_faults` | the weakest wrong or slow part that a job finds, and its false alarms |
 | `episodes` | learning to call a tool, the work that a kill repeats, and speed against TRL |
 | `real_size` | the load on the head; with `--part faults`, recovery on 32 scripted nodes |
+| `interfaces` | the time of each command and Python function, against a baseline |
+| `sandbox_speed` | the reward `code`, against plain subprocesses |
 | `semi_sync` | DiLoCo over a slow link |
 | `sync_vs_async` | how much the tiny model learns from old samples |"""
 
