@@ -12,7 +12,6 @@ from http import HTTPStatus
 from typing import Any
 
 from torchtitan_rl_ft.base.rpc.client import (
-    Answer,
     Request,
     RoleClient,
     RoleRefused,
@@ -107,7 +106,7 @@ class Announcer:
         )
         return self._call(request, request.deadline_s).version
 
-    def _call(self, request: Request[Answer], deadline_s: float) -> Answer:
+    def _call[Answer](self, request: Request[Answer], deadline_s: float) -> Answer:
         return self._ask(lambda: call(self._serving, request, deadline_s + ANSWER_S))
 
     def _ask(self, send: Callable[[], Any]) -> Any:
