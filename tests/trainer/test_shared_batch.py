@@ -50,3 +50,44 @@ def test_the_other_ranks_get_its_batch_or_its_failure(tmp_path):
     ]
     done = subprocess.run(command, capture_output=True, text=True, timeout=100)
     assert sorted(done.stdout) == ["1", "2"], done.stderr
+
+
+PEERS = """
+import os, sys
+sys.path.insert(0, sys.argv[2])
+from unittest.mock import Mock
+import numpy as np
+import torch.distributed as dist
+from journal_cases import make_batch
+from torchtitan_rl_ft.journal import batch_records
+from torchtitan_rl_ft.models.token_records.rows import Records
+from torchtitan_rl_ft.trainer.group_link import GroupLink
+
+rank = next((r for r in (0, 1, 2) if not os.fork()), 3)
+os.environ["GLOO_SOCKET_IFNAME"] = "lo"
+dist.init_process_group("gloo", f"file://{sys.argv[1]}", rank=rank, world_size=4)
+batch_records.READ_BYTES = 1
+plain = make_batch([1, 2, 3])
+rows = [Records.fixed(np.full((tokens, 2), i)) for i, tokens in enumerate(plain.lengths())]
+whole = plain.with_records([{"kind": own} for own in rows])
+read = Mock(wraps=whole.stored_records.read)
+batch, own = whole.reading_records(read, GroupLink().peers(2)), range(rank // 2, 6, 2)
+for _ in range(2):
+    batch.load_records(own)
+assert all(batch.sample_records("kind", i) == rows[i] for i in own)
+dist.barrier()
+os.write(1, f"{rank}:{read.call_count} ".encode())
+os._exit(0)
+"""
+
+
+def test_ranks_that_split_samples_download_their_records_once(tmp_path):
+    command = [
+        sys.executable,
+        "-c",
+        PEERS,
+        tmp_path / "store",
+        Path(__file__).parents[1] / "support",
+    ]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=100)
+    assert sorted(done.stdout.split()) == ["0:2", "1:1", "2:2", "3:1"], done.stderr

@@ -7,7 +7,7 @@ The batch has a checksum for each sample's records, so its digest covers them to
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Annotated, NamedTuple
+from typing import Annotated, NamedTuple, Protocol
 
 import msgspec
 import numpy as np
@@ -51,6 +51,17 @@ Read = Callable[[Sequence[Place]], bytes | memoryview]
 """Returns the bytes at these places, one after the other."""
 
 
+class Peers(Protocol):
+    """The ranks that train the same samples, by tensor or context parallelism."""
+
+    count: int
+    index: int
+
+    def exchange(self, own: bytearray, sizes: Sequence[int]) -> list[bytearray]:
+        """Return each peer's `own` bytes, which have these sizes. All peers must call this."""
+        ...
+
+
 def checksum(data: bytes | memoryview) -> int:
     """It has 63 bits, to fit into an int64."""
     return xxhash.xxh3_64_intdigest(data) >> 1
@@ -72,17 +83,38 @@ def in_reads(places: Iterable[Place]) -> Iterator[list[Place]]:
 class BatchRecords:
     """Keeps the records that it has read. Each sample's tracks begin at its first token."""
 
-    def __init__(self, read: Read) -> None:
-        self.read = read
+    def __init__(self, read: Read, peers: Peers | None = None) -> None:
+        self.read, self._peers = read, peers
         self._known: dict[Place, SampleRecords] = {}
+        self._exchanged: set[Place] = set()  # the same on all peers, unlike `_known`
+
+    def load_together(self, places: Iterable[Place]) -> None:
+        """Like `load`, but each peer reads only a part, and sends it to the others. All peers must
+        call this with the same places."""
+        peers = self._peers
+        if peers is None:
+            return self.load(places)
+        new = [place for place in dict.fromkeys(places) if place not in self._exchanged]
+        reads = list(in_reads(new))
+        for first in range(0, len(reads), peers.count):
+            parts = reads[first : first + peers.count]
+            parts += [[]] * (peers.count - len(parts))
+            own = bytearray(self.read(parts[peers.index]) if parts[peers.index] else b"")
+            sizes = [sum(place.size for place in part) for part in parts]
+            for part, data in zip(parts, peers.exchange(own, sizes), strict=True):
+                self._keep(part, memoryview(data))
+        self._exchanged.update(new)
 
     def load(self, places: Iterable[Place]) -> None:
         """Raises RecordsCorrupt, and the errors of `read`."""
         for some in in_reads(p for p in dict.fromkeys(places) if p not in self._known):
-            data, at = memoryview(self.read(some)), 0
-            for place in some:
-                self._known[place] = place.decode(data[at : at + place.size])
-                at += place.size
+            self._keep(some, memoryview(self.read(some)))
+
+    def _keep(self, places: Sequence[Place], data: memoryview) -> None:
+        at = 0
+        for place in places:
+            self._known[place] = place.decode(data[at : at + place.size])
+            at += place.size
 
     def of(self, place: Place, name: str) -> Records:
         self.load([place])

@@ -17,6 +17,7 @@ from torchtitan_rl_ft.journal.batch_records import (
     PLACE_ARRAYS,
     RECORD_KEYS,
     BatchRecords,
+    Peers,
     Place,
     Read,
     in_memory,
@@ -111,10 +112,10 @@ class SealedBatch:
         sealed it did not need that."""
         return name in map(name_of, self.meta.get(RECORD_KEYS, ()))
 
-    def reading_records(self, read: Read) -> SealedBatch:
+    def reading_records(self, read: Read, peers: Peers | None = None) -> SealedBatch:
         """This batch, with `read` as the source of its records."""
         has_any = RECORD_KEYS in self.meta
-        return replace(self, stored_records=BatchRecords(read)) if has_any else self
+        return replace(self, stored_records=BatchRecords(read, peers)) if has_any else self
 
     def record_places(self, samples: Iterable[int] | None = None) -> list[Place]:
         """Where the records of these samples are, by default of all. Empty if it has none."""
@@ -126,11 +127,12 @@ class SealedBatch:
         return [Place(*(int(column[i]) for column in columns)) for i in samples]
 
     def load_records(self, samples: Iterable[int]) -> None:
-        """Fetch the records of these samples in few requests, unless the batch has none. Raises
-        RecordsCorrupt, and the errors of the batch's source."""
+        """Fetch the records of these samples in few requests, unless the batch has none. This is a
+        collective over the ranks that train them. Raises RecordsCorrupt, and the errors of the
+        batch's source."""
         if places := self.record_places(samples):
             assert self.stored_records is not None
-            self.stored_records.load(places)
+            self.stored_records.load_together(places)
 
     def sample_records(self, name: str, sample: int) -> Records:
         """One row for each token of a sample, from the first of its prompt on, without a copy.
@@ -145,7 +147,8 @@ class SealedBatch:
             return self.sample_records(name, 0).between(0, 0)
         offsets = self.arrays["sample_offsets"]
         samples = np.searchsorted(offsets, tokens, side="right") - 1
-        self.load_records(np.unique(samples))
+        assert self.stored_records is not None
+        self.stored_records.load(self.record_places(np.unique(samples)))
         breaks = np.flatnonzero((np.diff(tokens) != 1) | (np.diff(samples) != 0)) + 1
         runs = []
         for first, end in zip([0, *breaks], [*breaks, len(tokens)], strict=True):

@@ -114,6 +114,7 @@ def build_loop(
         events=rank.events,
         batch_wait_timeout_s=config.recovery.batch_wait_timeout_s,
         saves=rank.checkpointer,
+        peers=rank.link.peers(model.dp.degree),
         poll_s=min(POLL_S, config.comm.train_timeout_seconds / 3),
     )
     rank.turns.timers.append(ledger.phases.set_apart)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pickle
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import torch
@@ -76,6 +76,11 @@ class GroupLink:
                 progress.advance()
         return pickle.loads(rest, buffers=buffers)
 
+    def peers(self, data_parallel_degree: int) -> SamplePeers | None:
+        """The ranks that train the same samples as this one, or None if it is the only one."""
+        count = 1 if self.alone else dist.get_world_size() // data_parallel_degree
+        return SamplePeers(self, count) if count > 1 else None
+
     def gather[T](self, value: T) -> list[T]:
         """Every rank's `value`, by rank, on all ranks."""
         if self.alone:
@@ -95,3 +100,26 @@ class GroupLink:
         box = [value]
         dist.broadcast_object_list(box, src=0, group=self.group)
         return box[0]
+
+
+class SamplePeers:
+    """The `count` ranks that split the same samples. They are adjacent, because data parallelism is
+    the outermost dimension of a group's mesh."""
+
+    def __init__(self, link: GroupLink, count: int) -> None:
+        self.count, self.index = count, link.rank % count
+        self._first, self._group = link.rank - self.index, link.group
+
+    def exchange(self, own: bytearray, sizes: Sequence[int]) -> list[bytearray]:
+        """Return each peer's `own` bytes, which have these sizes. All peers must call this."""
+        parts = [own if i == self.index else bytearray(size) for i, size in enumerate(sizes)]
+        transfers = []
+        for i, part in enumerate(parts):
+            for data, start in ((part, dist.irecv), (own, dist.isend)):
+                if data and i != self.index:
+                    tensor = torch.frombuffer(data, dtype=torch.uint8)
+                    transfers.append(start(tensor, self._first + i, self._group))
+        for transfer in filter(None, transfers):
+            transfer.wait()
+        progress.advance()
+        return parts

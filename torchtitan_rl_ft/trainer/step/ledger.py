@@ -6,11 +6,10 @@ the group take the same decision.
 
 from __future__ import annotations
 
-import functools
 import logging
 import secrets
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from http import HTTPStatus
 from typing import Any, Protocol
@@ -19,6 +18,7 @@ from torchtitan_rl_ft.base.events.log import EventSink
 from torchtitan_rl_ft.base.liveness.clock import Deadline
 from torchtitan_rl_ft.base.rpc.client import RoleRefused, RoleUnreachable
 from torchtitan_rl_ft.base.version import Version
+from torchtitan_rl_ft.journal.batch_records import Place
 from torchtitan_rl_ft.journal.client import (
     BatchWaitTimeout,
     BeginAnswer,
@@ -33,7 +33,7 @@ from torchtitan_rl_ft.journal.protocol import PUBLISH, SAVE, AttachAnswer, Batch
 from torchtitan_rl_ft.journal.records import CommitRecord, Decision, SealedBatch
 from torchtitan_rl_ft.journal.specimens import Question
 from torchtitan_rl_ft.trainer.errors import JobFailed, RunStopped
-from torchtitan_rl_ft.trainer.group_link import GroupLink
+from torchtitan_rl_ft.trainer.group_link import GroupLink, SamplePeers
 from torchtitan_rl_ft.trainer.replica.group import Quorum
 from torchtitan_rl_ft.trainer.step.coverage import NONCE_BITS
 from torchtitan_rl_ft.trainer.step.phases import PhaseClock
@@ -75,6 +75,9 @@ class GroupLedger:
     events: EventSink
     batch_wait_timeout_s: float
     saves: Saves | None = None
+    peers: SamplePeers | None = None
+    """They divide the download of their samples' records."""
+
     poll_s: float = POLL_S
     """How long rank 0 waits for the ledger in one request. The other ranks wait for rank 0 in a
     collective meanwhile, so this must be shorter than that collective's timeout."""
@@ -255,7 +258,11 @@ class GroupLedger:
                 return None
 
         batch = self.link.ask_large(request)
-        return batch and batch.reading_records(functools.partial(self.client.records, ref.batch_id))
+
+        def read(places: Sequence[Place]) -> memoryview:
+            return self.client.records(ref.batch_id, places)
+
+        return batch and batch.reading_records(read, self.peers)
 
     def report(self, record: CommitRecord, metrics: dict[str, float]) -> CommitAnswer | None:
         """Report a commit, and return the ledger's answer, or None if the ledger is unreachable."""
