@@ -55,7 +55,8 @@ async def measure(folder: Path) -> dict[str, float]:
         raise SystemExit(f"{len(failed)} episodes have failed, such as {str(failed[0])[-500:]}")
     turns = sum(len(episode.state.turns) for episode in episodes)
     loop, rollout, workers = (1000 * (b - a) / turns for a, b in zip(before, after, strict=True))
-    rows = sum(len(episode.sequences) for episode in episodes) / len(episodes)
+    # A transcript lists its sequences only if it has several. The baseline has the same field.
+    rows = sum(len(e.transcript.rows) or 1 for e in episodes if e.transcript) / len(episodes)
     return {"loop_ms": loop, "rollout_ms": rollout, "total_ms": rollout + workers, "rows": rows}
 
 
