@@ -101,11 +101,13 @@ class ScriptedJob(EpisodeJob):
             rollout__max_response_tokens=2000,
         )
         self.model, self.seen, self.waiting, self.holds = ScriptedServing(), [], set(), True
+        self.episodes = {}
         monkeypatch.setattr(Replies, "generate", lambda *args: self._generate(*args))
 
     async def _generate(self, replies, episodes):
         """Holds each episode of several replies before its last one."""
         numbers = [2 * replies._prompt.index + each.index for each in episodes]
+        self.episodes.update(zip(numbers, episodes, strict=True))
         last = [len(self.scripts[n].replies) - 1 for n in numbers]
         if episodes[0].replies in last and episodes[0].replies:
             self.waiting.update(numbers)
@@ -127,8 +129,13 @@ async def test_every_episode_is_scored_and_survives_its_worker(framework, tmp_pa
         monkeypatch.setenv(name, value)
     job = ScriptedJob(tmp_path, framework, monkeypatch)
     longer = {n for n, script in enumerate(job.scripts) if script.rows and script.replies[1:]}
+    single = [n for n, script in enumerate(job.scripts) if not script.replies[1:]]
     async with job.running() as host:
         await until(lambda: job.waiting >= longer, timeout_s=300)
+        # Nothing holds these, and a kill would replace the error with which one of them ends.
+        await until(
+            lambda: all(n in job.episodes and job.episodes[n].over for n in single), timeout_s=300
+        )
         for worker in names.find(tmp_path, names.PLAYING):
             os.kill(worker.pid, signal.SIGKILL)
         job.holds = False
