@@ -310,7 +310,7 @@ class EpisodeState:
     ) -> None:
         label = sequence_label([*(sequence.prompt_ids for sequence in self.sequences), ids])
         messages, opening = conversation.request, conversation.opening
-        dialogue = self._chat.open(self._prompt, messages, opening.tools, opening.arguments, ids)
+        dialogue = self.contexts.dialogue(messages, opening.tools, opening.arguments, ids)
         conversation.sequence = len(self.sequences)
         self.sequences.append(
             SequenceState(prompt, continues, ids, dialogue, label, Column("i", ids))

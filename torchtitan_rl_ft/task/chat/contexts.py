@@ -8,9 +8,10 @@ most of the time, so those are done only for text that the episode has not had b
 from __future__ import annotations
 
 from array import array
+from collections.abc import Sequence
 from typing import Any
 
-from torchtitan_rl_ft.task.chat.dialogue import Cache, ChatFormat
+from torchtitan_rl_ft.task.chat.dialogue import Cache, ChatFormat, Dialogue
 from torchtitan_rl_ft.task.data.messages import Messages
 from torchtitan_rl_ft.task.plugins.protocols import Prompt
 
@@ -47,6 +48,12 @@ class Contexts:
                 self._tokens[piece] = quoter.encode_piece(piece)
             ids += self._tokens[piece]
         return ids
+
+    def dialogue(
+        self, messages: Messages, tools: list[Any], arguments: dict[str, Any], ids: Sequence[int]
+    ) -> Dialogue:
+        """Return the dialogue of a sequence that begins with this request and its tokens."""
+        return self._chat.dialogue(self._prompt, messages, tools, arguments, ids, self._cache)
 
     def of(self, messages: Messages, tools: list[Any], arguments: dict[str, Any]) -> array[int]:
         """Return the tokens of a request, without keeping its messages. Raises ValueError if the

@@ -87,24 +87,20 @@ class ChatFormat:
         messages: Messages,
         tools: list[dict[str, Any]],
         arguments: Mapping[str, Any] = {},
-        ids: Sequence[int] | None = None,
     ) -> Dialogue:
         """Return the dialogue that begins with `messages` and `tools`.
 
-        `arguments` are an agent's own for the chat template. `ids` are the tokens of these
-        messages, if they are known. Otherwise recent dialogues are cached, because the episodes of
-        a group usually begin alike. Raises ValueError if the chat template refuses the messages or
-        the tools.
+        `arguments` are an agent's own for the chat template. Recent dialogues are cached, because
+        the episodes of a group usually begin alike. Raises ValueError if the chat template refuses
+        the messages or the tools.
         """
-        if ids is not None:
-            return self._dialogue(prompt, messages, tools, arguments, ids)
         key = (prompt.to_json(), repr((messages, tools, arguments)))
         dialogue = next((dialogue for known, dialogue in self._recent if known == key), None)
         if dialogue is None:
             ids = self.quoter.encode(self.render(prompt, messages, tools, arguments, {}))
             if not ids:
                 raise ValueError(EMPTY_PROMPT)
-            dialogue = self._dialogue(prompt, messages, tools, arguments, ids)
+            dialogue = self.dialogue(prompt, messages, tools, arguments, ids, {})
             self._recent.appendleft((key, dialogue))
         return dialogue
 
@@ -158,15 +154,17 @@ class ChatFormat:
         """
         return self._limits.has_endpoint and last["role"] == "assistant" and last not in own[-1:]
 
-    def _dialogue(
+    def dialogue(
         self,
         prompt: Prompt,
         messages: Messages,
         tools: list[dict[str, Any]],
         arguments: Mapping[str, Any],
         ids: Sequence[int],
+        cache: Cache,
     ) -> Dialogue:
-        own, style = self._inputs(prompt, tools, arguments, {})
+        """Like `open`, for messages whose tokens `ids` are known."""
+        own, style = self._inputs(prompt, tools, arguments, cache)
         last = _normalized(messages[-1])
         continues = last["role"] == "assistant" and not self._is_new_turn(last, own)
         start = last["content"] if continues else None
