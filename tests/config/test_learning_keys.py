@@ -14,6 +14,7 @@ from key_effects import (
     lead,
     overtaken,
     programs,
+    records,
     samples,
     starts,
     weights,
@@ -41,6 +42,7 @@ class Effect(NamedTuple):
 
 FT = "fault_tolerance"
 CLIPS = {"rl.updates_per_batch": 2}
+EXPERTS = {"model.hf_assets_path": "./experts"}
 LORA = {"lora.rank": 2}
 TEACHER = {"rl.teacher": "teacher"}
 ASYNC = {"rl.mode": "async", "rl.max_policy_age": 1}
@@ -89,7 +91,8 @@ EFFECTS = {
     "lora.targets": Effect(weights, ["q_proj"], LORA),
     "lora.adapter_path": Effect(weights, "adapter"),
     "rl.updates_per_batch": Effect(weights, 2),
-    "rl.routing_replay": Effect(weights, True, CLIPS, {"model.hf_assets_path": "./experts"}),
+    "rl.routing_replay": Effect(weights, False, inputs=CLIPS | EXPERTS),
+    "rl.routes_from": Effect(records, "trainer", inputs=EXPERTS),
     "rl.loss": Effect(weights, "tis", CLIPS),
     "rl.loss_function": Effect(weights, "key_effects:own_loss"),
     "rl.clip_ratio_low": Effect(weights, 0.01, CLIPS),

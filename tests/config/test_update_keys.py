@@ -32,7 +32,7 @@ def test_cispo_uses_the_cap_unless_it_clips_against_the_engine():
     assert report(f"{keys} --rl.updates_per_batch 2").warnings == []
 
 
-def test_routing_replay_is_named_unless_there_are_several_updates():
-    (warning,) = report("--rl.routing_replay").warnings
-    assert "has no effect with rl.updates_per_batch" in warning
-    assert report("--rl.routing_replay --rl.updates_per_batch 2").warnings == []
+def test_the_source_of_routes_is_named_without_replay():
+    (warning,) = report("--rl.routing_replay=false --rl.routes_from trainer").warnings
+    assert "has no effect with rl.routing_replay" in warning
+    assert report("--rl.routing_replay").warnings == []

@@ -93,6 +93,12 @@ def seal_one(journal: Journal, args: argparse.Namespace) -> None:
     batch = made_up_batch(step, args.seed, ids, args.samples, args.longest)
     if step == args.nan_step:
         batch.arrays["advantages"][0] = np.nan
+    if model := getattr(args, "routes_of", None):
+        sys.path.append(str(Path(__file__).parents[1] / "support"))
+        from made_up_routes import routes_of_step, store_routes
+
+        if routes := routes_of_step(batch, step, model):
+            store_routes(journal, batch, routes)
     journal.seal(batch, ids)
 
 
@@ -174,6 +180,7 @@ def main() -> None:
     parser.add_argument("--samples", type=int, default=4, help="samples of a group")
     parser.add_argument("--longest", type=int, default=8, help="tokens of the longest answer")
     parser.add_argument("--slow-s", type=float, default=0.01, help="pause between two seals")
+    parser.add_argument("--routes-of", type=Path, help="a model whose routes some batches have")
     parser.add_argument("--nan-step", type=int, default=0, help="batch with a NaN advantage")
     args = parser.parse_args()
     asyncio.run(host(RunFolder(args.run), args))

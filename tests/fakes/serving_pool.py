@@ -57,6 +57,7 @@ class FakeCommands:
     """Engines that were started ahead of time have other settings than new ones would."""
     on_cpu = True
     reproducible = False
+    routes = False
 
     async def prepare(
         self, slot: int, places: Sequence[Place], *, ahead: bool = False

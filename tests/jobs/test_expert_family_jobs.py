@@ -3,7 +3,14 @@ loses nothing. tests/trainer/test_wrapped_experts.py has the gradients of every 
 
 import pytest
 import torch
-from family_job import STEPS, assert_exported, assert_healed, assert_served, train_with_a_kill
+from family_job import (
+    STEPS,
+    assert_engine_routes,
+    assert_exported,
+    assert_healed,
+    assert_served,
+    train_with_a_kill,
+)
 from fine_tunes import save_again
 from job_run import Job
 from weight_distance import load_weights
@@ -15,18 +22,20 @@ from torchtitan_rl_ft.models.families import read_architecture
 
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(900)]
 
-EXPERT_KEYS = "--parallelism.expert_parallel_degree=2 --rl.updates_per_batch=2 --rl.routing_replay"
+EXPERT_KEYS = "--parallelism.expert_parallel_degree=2 --rl.updates_per_batch=2"
+DUMPS = "--rollout.save_debug_rollout_data=rollouts/{rollout_id}.safetensors"
 KEYS = {"deepseek_v3": "--activation_checkpoint.mode=full", "qwen3_5_moe_text": "--lora.rank=4"}
 
 
 @pytest.mark.parametrize("variant", KEYS)
 def test_kills_change_no_bit_of_the_weights(tmp_path, variant):
     model = make_wrapped(tmp_path / "model", variant)
-    keys = [*KEYS[variant].split(), *EXPERT_KEYS.split()]
+    keys = [DUMPS, *KEYS[variant].split(), *EXPERT_KEYS.split()]
     calm = train_with_a_kill(tmp_path / "calm", model, *keys, victims=())
     job = train_with_a_kill(tmp_path / "killed", model, *keys, victims=("trainer-1", "engine-0"))
     assert_healed(job)
     assert_served(job, "witness", installs=STEPS + 2)
+    assert_engine_routes(job.folder.path / "rollouts/1.safetensors", released_class(model))
     initial, exported = load_weights(model), load_weights(job.folder.export)
     torch.testing.assert_close(exported, load_weights(calm.folder.export), rtol=0, atol=0)
 

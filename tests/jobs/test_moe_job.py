@@ -3,7 +3,13 @@
 import pytest
 import serving_role
 import torch
-from family_job import assert_exported, assert_healed, assert_served, train_with_a_kill
+from family_job import (
+    assert_engine_routes,
+    assert_exported,
+    assert_healed,
+    assert_served,
+    train_with_a_kill,
+)
 from hf_models import transformers_model
 from moe_models import make_moe
 from reference_replay import ReplayReference
@@ -17,7 +23,6 @@ from torchtitan_rl_ft.base.events.log import Kind
 pytestmark = pytest.mark.extended
 
 REPLAY = {
-    "rl.routing_replay": "true",
     "rl.updates_per_batch": 2,
     "rl.samples_per_prompt": 4,
     "optimizer.lr": 3e-3,
@@ -52,6 +57,7 @@ def test_a_killed_group_heals_its_experts_and_the_engine_gets_exact_weights(tmp_
     job = train_with_a_kill(tmp_path, model, *keys, *(f"--{k}={v}" for k, v in REPLAY.items()))
     assert second_update_error(job, model, ReplayReference) < 1e-3
     assert second_update_error(job, model, UpdatesReference) > 1e-2
+    assert_engine_routes(job.folder.path / "rollouts/1.safetensors", transformers_model(model))
     assert_healed(job)
     assert_served(job, "exact")
     assert {event.data["transport"] for event in job.events(Kind.INSTALL)} == {"memory"}

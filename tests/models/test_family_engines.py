@@ -14,11 +14,13 @@ import torch
 from fine_tunes import save_again
 from model_configs import problems
 from moe_models import make_moe
+from reference_replay import own_routes
 from safetensors.torch import load_file, save_file
 from wrapped_models import CONFIGS, GEMMA4_EXPERTS, make_wrapped, released_class
 
 from torchtitan_rl_ft.models.conversion import Conversion
-from torchtitan_rl_ft.models.families import SUPPORTED
+from torchtitan_rl_ft.models.families import SUPPORTED, read_architecture
+from torchtitan_rl_ft.models.token_records.routes import EngineRoutes
 
 PROMPT = [3 + i * i % 13 for i in range(70)]
 COLOCATED = ("gemma4-moe", "glm4_moe_lite", "qwen2_5_vl", "qwen3_5_moe")
@@ -86,6 +88,19 @@ def assert_equal_to_transformers(samples, model):
     torch.testing.assert_close(served, expected, rtol=0, atol=1e-4)
 
 
+def assert_routes_of_transformers(role, name, model):
+    """For a prompt that is prefilled in chunks or found in the cache, and for decoded tokens."""
+    if (found := read_architecture(model)).experts is None:
+        return
+    kind = EngineRoutes.of(found.layers, found.experts)
+    sampling = {"max_new_tokens": 10, "ignore_eos": True}
+    request = {"input_ids": PROMPT[::-1], "n": 2, "seeds": [1, 2], "sampling": sampling}
+    for sample in role.generate_with_routes(name, kind, **request):
+        inputs = torch.tensor([PROMPT[::-1] + list(sample.output_ids)])[:, :-1]
+        expected = own_routes(released_class(model), inputs)
+        assert sample.records.tracks[kind.key].joined().values.tolist() == expected.ravel().tolist()
+
+
 def test_every_supported_family_has_a_case():
     assert set(MODEL_TYPES.values()) == set(SUPPORTED)
 
@@ -123,12 +138,14 @@ def test_an_engine_equals_transformers_whatever_its_batch_and_earlier_weights(
         [continued] = generate(role, "continued", start, 11, [3])
         whole = generate(role, "whole", PROMPT, 20, [1, 2, 3], top_k=1)[-1]
         [greedy] = generate(role, "greedy", PROMPT + whole["output_ids"][:9], 11, [4], top_k=1)
+        assert_routes_of_transformers(role, "routes", trained)
 
         if colocated:
             answer = role.client.post("/v1/release", {"timeout_s": 60}, deadline_s=70)
             assert answer["released"] == [0]
         install(role, 2, first)
         again = generate(role, "again", PROMPT, 8, [1, 2, 3])
+        assert_routes_of_transformers(role, "routes-again", first)
         assert checksums(role) == unused  # or a new engine would fail the witness proof
     assert_equal_to_transformers(before, first)
     assert_equal_to_transformers(after, trained)
@@ -152,3 +169,4 @@ def test_a_scheduler_that_is_spawned_as_on_a_gpu_refolds_gemmas_router(tmp_path)
         for step, noise in enumerate((0.0, 0.05)):
             install(role, step, version := version_of(model, tmp_path / f"noise-{noise}", noise))
             assert_equal_to_transformers(generate(role, f"v{step}", PROMPT, 8, [1, 2]), version)
+            assert_routes_of_transformers(role, f"routes-{step}", version)

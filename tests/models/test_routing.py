@@ -76,7 +76,7 @@ def test_other_experts_get_the_weights_and_gradients_of_the_present_router(famil
     with attached(router).replaying(routes):
         _, weights, ids = router(x)
         with torch.no_grad():
-            assert torch.equal(router(x)[2], own)
+            assert torch.equal(router(x)[2], wanted)
     assert torch.equal(ids, wanted)
     torch.testing.assert_close(with_gradients(router, weights), expected)
 
@@ -89,6 +89,12 @@ def test_the_smallest_dtype_holds_the_last_expert(count, dtype):
         router(torch.ones(1, WIDTH))
     chosen = routers.take()
     assert chosen.dtype == dtype and chosen[0, 0, 0].item() == count - 1
+
+
+def test_only_the_zeros_of_unknown_routes_leave_the_choice_to_the_router():
+    routers = attached(router_of("qwen3_5_moe", 256), 256)
+    rows = torch.tensor([[0, 255], [0, 0], [3, 4]], dtype=torch.uint8)
+    assert routers.from_engine(rows).tolist() == [[[0, 255]], [[FREE, FREE]], [[3, 4]]]
 
 
 @pytest.mark.parametrize(

@@ -1,11 +1,15 @@
 """The job that every model family must complete: two replica groups of two ranks and a real engine,
 with a kill, a heal and an export."""
 
+import torch
 from job_run import FAKES, WAIT_S, Job
 from lost_groups import lost_groups
+from reference_replay import own_routes
 
 from torchtitan_rl_ft.base.events.log import Kind
 from torchtitan_rl_ft.job.chaos import faults
+from torchtitan_rl_ft.models.token_records.routes import ROUTES
+from torchtitan_rl_ft.rollout.dumps import load_dump
 from torchtitan_rl_ft.weights.export.checkpoint import export_checkpoint
 from torchtitan_rl_ft.weights.manifest import checkpoint_manifest
 
@@ -62,6 +66,15 @@ def assert_served(job, proof, installs=STEPS + 1):
     assert [e.data["proof"] for e in job.events(Kind.INSTALL)] == [proof] * installs
     for row in job.metrics():
         assert row["grad_norm"] > 0 and row["logprob_diff/mean"] < 1e-4, row
+
+
+def assert_engine_routes(dump, model):
+    """Every input in the batch of this rollout dump has the experts that `model` chooses for it."""
+    batch = load_dump(dump).batch
+    tokens = torch.tensor(batch.arrays["tokens"]).long().split(batch.lengths().tolist())
+    for sample, own in enumerate(tokens):
+        expected = own_routes(model, own[None, :-1]).ravel().tolist()
+        assert batch.sample_records(ROUTES, sample).values.tolist() == expected
 
 
 def assert_exported(job, model, load):

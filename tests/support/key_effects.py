@@ -25,6 +25,7 @@ from xxhash import xxh3_64_hexdigest
 
 from torchtitan_rl_ft.base.host.ports import free_port
 from torchtitan_rl_ft.config.derived.model_folder import model_folder
+from torchtitan_rl_ft.config.derived.token_records import needed_kinds
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.config.listing import shown
 from torchtitan_rl_ft.config.resolve import resolve
@@ -184,6 +185,11 @@ def weights(folder, keys):
         run.serve().build().train()
         tensors = sorted(run.published().items())
         return Weights(np.concatenate([t.float().flatten().numpy() for _, t in tensors]))
+
+
+def records(folder, keys):
+    """What the engines must report for each token."""
+    return needed_kinds(job_of(folder, keys))
 
 
 def window(folder, keys):

@@ -30,22 +30,40 @@ def router_distance(found, expected):
     return max(float((found[name] - expected[name]).abs().max()) for name in names)
 
 
+@contextlib.contextmanager
+def forcing(model, routes):
+    """Give each router of `model` its experts [T, K] in `routes`."""
+    with contextlib.ExitStack() as hooks:
+        for router, experts in zip(routers(model), routes, strict=True):
+            hooks.enter_context(router.register_forward_hook(functools.partial(forced, experts)))
+        yield
+
+
+@torch.no_grad()
+def own_routes(model, tokens):
+    """The experts [samples, T, layers, K] that `model` chooses for `tokens`, in ascending order."""
+    found = []
+    with contextlib.ExitStack() as hooks:
+        for router in routers(model):
+            hooks.enter_context(router.register_forward_hook(lambda *c: found.append(c[2][2])))
+        model(tokens, use_cache=False)
+    return torch.stack(found, 1).sort().values.unflatten(0, tokens.shape)
+
+
 class ReplayReference(UpdatesReference):
-    """The trained model uses the experts that the policy of the last step chooses."""
+    """The trained model and the old policy use the batch's routes, or else the experts that the
+    policy of the last step chooses. The KL reference chooses its own."""
+
+    def replaying(self, model, batch):
+        routes = batch.routes
+        if routes is None:
+            routes = own_routes(self.policies[-1], batch.tokens[:, :-1])
+        return forcing(model, routes.flatten(0, 1).unbind(1))
 
     def every_logprob(self, model, batch):
-        with contextlib.ExitStack() as hooks:
-            if model is self.model:
-                for router, experts in zip(routers(model), self.old_routes(batch), strict=True):
-                    hook = functools.partial(forced, experts)
-                    hooks.enter_context(router.register_forward_hook(hook))
+        with self.replaying(model, batch) if model is self.model else contextlib.nullcontext():
             return super().every_logprob(model, batch)
 
-    @torch.no_grad()
-    def old_routes(self, batch):
-        routes = []
-        with contextlib.ExitStack() as hooks:
-            for router in routers(self.policies[-1]):
-                hooks.enter_context(router.register_forward_hook(lambda *c: routes.append(c[2][2])))
-            super().every_logprob(self.policies[-1], batch)
-        return routes
+    def old_logprobs(self, logprobs, batch):
+        with self.replaying(self.policies[-1], batch):
+            return super().old_logprobs(logprobs, batch)

@@ -64,6 +64,7 @@ class Batch:
     mask: Tensor  # [N, L]: the tokens in the loss
     engine_logprobs: Tensor  # [N, L]
     versions: Tensor  # [N, L]
+    routes: Tensor | None = None  # [N, L, layers, active experts]: the engine's, for each input
 
     def __len__(self) -> int:
         return len(self.tokens)
@@ -89,7 +90,7 @@ class Batch:
         return [self.take(sorted(rows)) for rows in shares]
 
     def take(self, rows: list[int] | Tensor) -> Batch:
-        return Batch(**{k: v[rows] for k, v in vars(self).items()})
+        return Batch(**{k: v[rows] for k, v in vars(self).items() if v is not None})
 
 
 class Reference:

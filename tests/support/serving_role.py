@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any
 
 import httpx
+import msgspec
 import psutil
 import pytest
 
@@ -27,6 +28,8 @@ from policies import tiny_model, token_of, write_policy  # noqa: E402
 
 from torchtitan_rl_ft.base.rpc.client import RoleClient  # noqa: E402
 from torchtitan_rl_ft.base.run_folder import SECRET_ENV, RunFolder  # noqa: E402
+from torchtitan_rl_ft.journal.samples import Sample, SampleChunk  # noqa: E402
+from torchtitan_rl_ft.models.token_records import kinds  # noqa: E402
 from torchtitan_rl_ft.serving.engines.records import EngineRecord, EngineRecords, end_recorded  # noqa: E402
 
 TOKEN = "token-of-the-integration-tests"
@@ -113,6 +116,23 @@ class ServingRole:
         return self.client.post("/v1/generate", body, deadline_s=max(70, body["timeout_s"] + 10))[
             "samples"
         ]
+
+    def generate_with_routes(self, name: str, kind: Any, **fields: Any) -> list[Sample]:
+        """The samples with their records of this `kind`, which only streamed chunks carry."""
+        body = {"request_id": name, "timeout_s": 60.0, "packed": True, **fields}
+        body |= {"partial_interval_tokens": 4, "records": kinds.to_json([kind])}
+        address, secret = self.folder.role("serving"), {"Authorization": f"Bearer {TOKEN}"}
+        assert address is not None
+        url = f"{address.url}/v1/generate"
+        answer = httpx.post(url, json=body, headers=secret, timeout=70, trust_env=False)
+        *streamed, last = answer.content.splitlines()
+        assert "samples" in json.loads(last), last
+        samples = [Sample() for _ in range(body["n"])]
+        for line in streamed:
+            chunks = msgspec.json.decode(line, type=dict[str, list[SampleChunk] | None])
+            for chunk in chunks["partial"] or ():
+                assert samples[chunk.sample].apply(chunk)
+        return samples
 
     def until(self, predicate: Any, timeout_s: float = 120.0) -> float:
         """Seconds until `predicate()` holds."""

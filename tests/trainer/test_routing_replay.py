@@ -96,7 +96,10 @@ def test_rows_may_shrink_between_recording_and_replay(run):
     assert_replayed(run)
 
 
-@pytest.mark.parametrize("keys", [{"rl__updates_per_batch": 1}, {"model__hf_assets_path": None}])
+@pytest.mark.parametrize(
+    "keys",
+    [{"rl__updates_per_batch": 1, "rl__routes_from": "trainer"}, {"model__hf_assets_path": None}],
+)
 def test_a_job_with_nothing_to_replay_keeps_its_model(run, keys):
     assert run.set(**{k: v or run.model for k, v in keys.items()}).build().replay is None
 

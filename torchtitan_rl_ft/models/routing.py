@@ -4,7 +4,7 @@ A router is a module whose class name ends in "Router". It must choose with one 
 `torch.topk` over all experts, and return those indices. Only the result of that call is replaced,
 so the router's own code computes the weights of the experts, and gets their gradients.
 
-Dimension key: T tokens, N routers, K experts of a token, E experts.
+Dimension key: T tokens, N routers, K experts of a token, E experts, W = N * K.
 """
 
 from __future__ import annotations
@@ -28,8 +28,8 @@ _REMEDY = "set rl.routing_replay = false"
 
 
 class Routers:
-    """In a pass without gradients, they choose freely and keep their choice for `take`. A pass with
-    gradients must run inside `replaying`. Each kind of pass thus needs only one compiled graph."""
+    """The routers of a model. Every pass must run inside `replaying`, so that each kind of pass
+    needs only one compiled graph. A pass without gradients keeps its experts for `take`."""
 
     def __init__(self, model: torch.nn.Module, experts: Experts) -> None:
         """Changes the routers of `model`. Raises ModelConfigError, as does a later pass through a
@@ -42,18 +42,25 @@ class Routers:
         self._active = experts.active
         for router in self._routers:
             router.__class__ = _replaying(type(router), experts.count, experts.active)
-        self._forget()
+            router.chosen_TK = router.replayed_TK = None
 
     def take(self) -> torch.Tensor:
         """The experts [T, N, K] of the last pass without gradients, in the smallest dtype."""
         chosen_TNK = torch.stack([router.chosen_TK for router in self._routers], dim=1)
-        self._forget()
+        for router in self._routers:
+            router.chosen_TK = None
         return chosen_TNK
 
     def free(self, tokens: int, device: torch.device) -> torch.Tensor:
         """Routes [T, N, K] that leave every choice to the routers."""
         shape = tokens, len(self._routers), self._active
         return torch.full(shape, FREE, dtype=torch.int16, device=device)
+
+    def from_engine(self, routes_TW: torch.Tensor) -> torch.Tensor:
+        """Convert rows as models/token_records/routes.py defines them into routes [T, N, K]."""
+        routes_TNK = routes_TW.view(len(routes_TW), len(self._routers), self._active).short()
+        # The last expert of a layer is its highest, so it is 0 only if the routes are unknown.
+        return routes_TNK.masked_fill(routes_TNK[..., -1:] == 0, FREE)
 
     @contextlib.contextmanager
     def replaying(self, routes_TNK: torch.Tensor) -> Generator[None]:
@@ -62,13 +69,11 @@ class Routers:
             for router, routes_TK in zip(self._routers, routes_TNK.unbind(1), strict=True):
                 # A compiled layer would depend on the layout of a view.
                 router.replayed_TK = routes_TK.clone(memory_format=torch.contiguous_format)
+                router.chosen_TK = None
             yield
         finally:
-            self._forget()
-
-    def _forget(self) -> None:
-        for router in self._routers:
-            router.chosen_TK = router.replayed_TK = None
+            for router in self._routers:
+                router.replayed_TK = None
 
 
 class _Choice(TorchFunctionMode):
@@ -115,13 +120,12 @@ def _replaying(router: Any, count: int, active: int) -> type:
         replayed_TK: torch.Tensor | None
 
         def forward(self, *args: Any, **kwargs: Any) -> Any:
-            trains = torch.is_grad_enabled()
-            choice = _Choice(count, active, self.replayed_TK if trains else None)
+            choice = _Choice(count, active, self.replayed_TK)
             with choice:
                 outputs = super().forward(*args, **kwargs)
             if len(choice.made) != 1 or not any(each is choice.made[0] for each in outputs):
                 raise ModelConfigError(unknown)
-            if not trains:
+            if not torch.is_grad_enabled():
                 ids = choice.made[0]
                 local = ids.to_local() if isinstance(ids, DTensor) else ids
                 self.chosen_TK = local.reshape(-1, active).to(dtype)

@@ -7,7 +7,7 @@ builder.py      connects the parts of the loop
 loop.py         the training loop
 learner.py      updates, restores and heals of the training state
 throughput.py   tokens per second, MFU and peak memory
-routing_replay.py   keeps the experts of each token between the updates of a batch
+routing_replay.py   gives each token the experts that it passed when it was sampled
 step/           the parts of one step: compute, prove, vote, recover, report
 losses/         policy losses and micro-batches
 replica/        one replica group in torchft: quorum, all-reduce, healing

@@ -175,6 +175,7 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
             self.checkpointer.leave_out_base(self._lora, self._job.get("training.dtype"))
         self.frozen = frozen_parameters(self.model_parts, self._reference)
         self.batcher = build_batcher(config, self.model_config, self.parallel_dims.asked)
+        self.batcher.link = self.link
         self._throughput = self._build_throughput()
         self._memory.catch_up(self.batcher, self.link)
         self._report_backward_progress()
@@ -484,7 +485,7 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
             to_device(micro_batch.labels_BAC, self.device),
         )
         micro_batch = self._towers[0].with_features(micro_batch)
-        with self.train_context():
+        with self._routed(micro_batch), self.train_context():
             return packed_logprobs(
                 self.model_parts[0], micro_batch, labels_BAC, self.loss_fn.recorder
             )
@@ -501,20 +502,24 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
             to_device(micro_batch.labels_BAC, self.device),
         )
         if self._reference is not None and loss_fn is self.loss_fn:
-            self._reference.fill(self._towers[-1].with_features(micro_batch), labels_BAC)
+            with self._routed(micro_batch, freely=True):  # with LoRA, it has the policy's routers
+                self._reference.fill(self._towers[-1].with_features(micro_batch), labels_BAC)
         micro_batch = self._towers[0].with_features(micro_batch)
-        routes = (
-            self.replay.applied(micro_batch, self.device)
-            if self.replay
-            else contextlib.nullcontext()
-        )
-        with routes, self.train_context():
+        with self._routed(micro_batch), self.train_context():
             loss = packed_loss(self.model_parts[0], loss_fn, micro_batch, labels_BAC)
             if torch.is_grad_enabled():
                 loss.backward()
         if self._lora is not None:
             self._lora.release()
         return loss
+
+    def _routed(
+        self, micro_batch: MicroBatch, *, freely: bool = False
+    ) -> contextlib.AbstractContextManager[None]:
+        """Return the context in which the model replays the routes, or chooses `freely`."""
+        if self.replay is None:
+            return contextlib.nullcontext()
+        return (self.replay.free if freely else self.replay.applied)(micro_batch, self.device)
 
     def forget_images(self) -> None:
         """Drop their features, so that a repeated computation does not repeat a wrong one."""

@@ -1,9 +1,16 @@
-"""Routing replay: a batch's later updates use the experts that the old policy chose.
+"""Routing replay: the trainer uses the experts that each token passed when it was sampled.
+
+Normally the engine has recorded them, and they come with the batch:
+
+    the batch's records -- packing.pack --> MicroBatch -- Replay.applied --> every pass
+
+If the engines cannot record them, the trainer records its own choice before the batch's first
+update, and replays that in the later ones. These `Routes` last for one attempt, so no checkpoint or
+heal carries them:
 
     pass for the old log-probs -- Routers.take ---> Routes.record      on the host, by sample
     training pass <------------- Replay.applied --- Routes.added_to
 
-Routes last for one attempt, so no checkpoint or heal carries them.
 Dimension key: S positions of a micro-batch, T those that this rank routes, N routers, K experts of
 a token.
 """
@@ -19,9 +26,9 @@ from typing import Any
 import numpy as np
 import torch
 
-from torchtitan_rl_ft.models.families import read_architecture
 from torchtitan_rl_ft.models.platform.copies import to_device
 from torchtitan_rl_ft.models.routing import FREE, Routers
+from torchtitan_rl_ft.models.size import read_dimensions
 from torchtitan_rl_ft.trainer.context_parallel.part import ContextPart, part_of
 from torchtitan_rl_ft.trainer.losses.micro_batch import MicroBatch
 from torchtitan_rl_ft.trainer.titan import ParallelDims
@@ -49,28 +56,38 @@ class Replay:
     def applied(
         self, micro_batch: MicroBatch, device: torch.device
     ) -> AbstractContextManager[None]:
-        """The context of a training pass. Without recorded routes, the routers choose freely."""
-        if micro_batch.routes_TNK is None:
-            return self.routers.replaying(
-                self.routers.free(len(self.positions(micro_batch)), device)
-            )
-        return self.routers.replaying(to_device(micro_batch.routes_TNK, device))
+        """Return the context in which the routers use the routes of `micro_batch`. They choose
+        freely at the positions that have none."""
+        if micro_batch.engine_routes_SW is not None:
+            own = self.positions(micro_batch)
+            rows = micro_batch.engine_routes_SW[own.start : own.stop : own.step].copy()
+            routes_TNK = self.routers.from_engine(to_device(torch.from_numpy(rows), device))
+            return self.routers.replaying(routes_TNK)
+        if micro_batch.routes_TNK is not None:
+            return self.routers.replaying(to_device(micro_batch.routes_TNK, device))
+        return self.free(micro_batch, device)
+
+    def free(self, micro_batch: MicroBatch, device: torch.device) -> AbstractContextManager[None]:
+        """Return the context in which the routers choose all experts of `micro_batch`."""
+        return self.routers.replaying(self.routers.free(len(self.positions(micro_batch)), device))
 
 
 def build_replay(config: Any, model: torch.nn.Module, layout: ParallelDims) -> Replay | None:
     """None if the trainer's `config` leaves nothing to replay. Raises ModelConfigError."""
-    if not config.rl.routing_replay or config.rl.updates_per_batch == 1:
+    rl = config.rl
+    if not rl.routing_replay or (rl.routes_from == "trainer" and rl.updates_per_batch == 1):
         return None
-    if (experts := read_architecture(Path(config.hf_assets_path)).experts) is None:
+    dimensions = read_dimensions(Path(config.hf_assets_path))
+    if dimensions is None or dimensions.experts is None:
         return None
-    routers, part = Routers(model, experts), part_of(model)
+    routers, part = Routers(model, dimensions.experts), part_of(model)
     if layout.ep_enabled and layout.tp_enabled:
         return Replay(routers, part, layout.get_mesh("tp").get_local_rank(), layout.tp)
     return Replay(routers, part)
 
 
 class Routes:
-    """The experts of this rank's tokens in one update.
+    """The experts that this rank has chosen for the tokens of one update.
 
     They are kept by sample, because a lack of memory can divide the samples into other
     micro-batches before they are trained. Samples with a common prefix point to the same entries.

@@ -161,8 +161,6 @@ class Combination:
         keys = [COMMON, *(FEATURES[factor][self.levels[factor]] for factor in FEATURES)]
         keys.append(f"--training.steps {self.steps}")
         keys.append(f"--rl.samples_per_prompt {self.ranks if self.ranks > 2 else 4}")
-        if self.has("2 updates") and self.has("expert-parallel MoE"):
-            keys.append("--rl.routing_replay")
         if self.groups > 1:
             keys.append("--recovery.replica_hash_interval 1")
         return " ".join(keys).split()

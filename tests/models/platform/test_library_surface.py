@@ -101,6 +101,9 @@ sglang/srt/managers/load_snapshot.py shm_path_for
 sglang/srt/managers/mm_utils.py get_embedding_and_mask
 sglang/srt/managers/req.py _compute_max_prefix_len
 sglang/srt/managers/scheduler_components/prefill_admission.py add_one_req
+sglang/srt/managers/scheduler_components/batch_result_processor.py _maybe_collect_routed_experts
+sglang/srt/managers/scheduler_components/output_streamer.py _GenerationStreamAccumulator to_payload
+sglang/srt/managers/scheduler_components/request_retirer.py _prepare_retraction
 sglang/srt/managers/scheduler.py init_model_worker on_idle process_input_requests run_batch
     run_event_loop
     init_model_config
@@ -108,8 +111,9 @@ sglang/srt/managers/scheduler_components/weight_updater.py check_weights _export
     _import_static_state
 sglang/srt/managers/tokenizer_control_mixin.py check_weights
 sglang/srt/managers/tokenizer_manager.py handle_loop init_model_config _tokenize_one_request
-    _send_batch_request
+    _send_batch_request _coalesce_streaming_chunks
 sglang/srt/mem_cache/prefill_plan.py _cut_grid
+sglang/srt/model_executor/model_runner.py init_routed_experts_capturer
 sglang/srt/model_executor/weight_checker.py _compute_checksum _hash_tensor _get_model
 sglang/srt/model_loader/loader.py buffered_multi_thread_safetensors_weights_iterator
 sglang/srt/models/deepseek_common/attention_forward_methods/forward_mla.py torch
@@ -121,6 +125,8 @@ sglang/srt/models/qwen2_moe.py fused_gate_sigmoid_mul_add
 sglang/srt/models/qwen3_5.py _GDN_FUSED_QKVZBA_RATIOS fused_sigmoid_mul forward
     forward_prepare_fused_gate _apply_qk_norm
 sglang/srt/runtime_context.py get_buffer
+sglang/srt/state_capturer/base.py ALLOC_MEMORY_FUNCS
+sglang/srt/state_capturer/routed_experts.py _get_local_slice
 sglang/srt/utils/device.py get_free_cpu_memory
 sglang/srt/utils/torch_memory_saver_adapter.py create
 sglang/srt/weight_cache/coordinator.py sync_ranks

@@ -124,6 +124,7 @@ class _Engine:
             load=peak_load(job),
             needs_prefix_cache=needs_prefix_cache(job),
             reproducible=is_reproducible(job),
+            routes=bool(needs.route_bytes),
         )
         with (
             assume_gpus([Gpu("0", gpu_bytes)]),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from torchtitan_rl_ft.config.derived import routes
 from torchtitan_rl_ft.config.loading.automatic import on_gpus
 from torchtitan_rl_ft.models.architecture import Experts
 from torchtitan_rl_ft.models.hf_config import ModelConfigError
@@ -42,3 +43,12 @@ def check_experts(job: Resolved, experts: Experts | None, hidden_dim: int) -> No
                 f'torch compiles experts only in bfloat16: set {precision} = "bfloat16", or turn '
                 f"off {job.where('compile.enable')}"
             )
+
+
+def check_routes(job: Resolved, experts: Experts | None) -> None:
+    """Raise ModelConfigError if the job insists on routes that its engines cannot report."""
+    rl = job.sections.rl
+    if experts is None or not rl.routing_replay or rl.routes_from != "engine":
+        return
+    if reason := routes.why_no_engine_routes(job.sections, experts):
+        raise ModelConfigError(f"{reason}: change that, or remove {job.where(routes.KEY)}")

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from torchtitan_rl_ft.base.exit_codes import like
 from torchtitan_rl_ft.config.derived.debug_mode import debug_mode
-from torchtitan_rl_ft.config.derived.experts import check_experts
+from torchtitan_rl_ft.config.derived.experts import check_experts, check_routes
 from torchtitan_rl_ft.config.derived.start_state import holds_run
 from torchtitan_rl_ft.config.errors import ConfigError
 from torchtitan_rl_ft.models.architecture import Architecture
@@ -112,6 +112,7 @@ def check_model(resolved: Resolved, folder: Path, *, weights: bool = True) -> No
     if has_trainers(resolved):
         model = read_architecture(folder)
         check_experts(resolved, model.experts, model.hidden_dim)
+        check_routes(resolved, model.experts)
         if isinstance(model, WrappedArchitecture):
             _check_wrapped(resolved, model)
         _check_even_split(resolved, model)

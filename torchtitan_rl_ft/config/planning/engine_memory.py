@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
+from torchtitan_rl_ft.config.derived.groups import takes_versions
+from torchtitan_rl_ft.config.derived.routes import uses_engine_routes
 from torchtitan_rl_ft.config.planning.concurrency import needs_prefix_cache, peak_load
 from torchtitan_rl_ft.config.planning.engine_options import (
     GIB,
@@ -31,6 +33,9 @@ CPU_ENGINE_PROCESS = 5 * GIB // 4
 CPU_STATES = 64
 """The recurrent states of an engine on a CPU (models/platform/sglang_cpu_qwen3_5.py)."""
 
+ROUTE_COPIES = 4
+"""A GPU holds the routes of a pass, a sorted copy, and the sort's indices of twice that size."""
+
 
 @dataclass(frozen=True, kw_only=True)
 class EngineMemory(Memory):
@@ -41,6 +46,16 @@ class EngineMemory(Memory):
     Tokens and requests are those of one attention group, which most engines have only one of."""
 
     options: EngineOptions = field(compare=False)
+    route_bytes: int = 0
+    """The host memory for the routes of each token in the cache, if the engine reports routes."""
+
+    def on_gpus_of(self, gpu_bytes: int) -> EngineMemory:
+        """Return this estimate with the host memory that grows with the cache on such GPUs."""
+        if not self.route_bytes:
+            return self
+        tokens = max(self.cache_tokens(gpu_bytes), self.options.longest_sample)
+        caches = self.options.sharding.attention_groups * self.options.sharding.copies
+        return replace(self, host=self.host | {"routes": caches * tokens * self.route_bytes})
 
     @property
     def token_bytes(self) -> int:
@@ -108,6 +123,7 @@ def engine(job: Resolved, group: EngineGroup, model: ModelSize, *, on_gpu: bool)
     )
     ranks = options.sharding.shards
     weights = options.sharding.parameters(model) * options.item_bytes
+    route_bytes = _route_bytes(job, group, model)
     image = {}
     if model.tower and (tokens := image_tokens(job, model)):
         image["image"] = model.tower.activation_bytes(tokens, options.item_bytes)
@@ -115,17 +131,34 @@ def engine(job: Resolved, group: EngineGroup, model: ModelSize, *, on_gpu: bool)
         cache = options.token_bytes * options.number(TOKENS, 0)
         cache += options.state_bytes * options.number(STATES, CPU_STATES)
         each = {"process": CPU_ENGINE_PROCESS, "weights": weights, "KV cache": int(cache)} | image
-        return EngineMemory(host={name: ranks * n for name, n in each.items()}, options=options)
-    host = {"processes": (1 + ranks) * GPU_PROCESS}
+        host = {name: ranks * n for name, n in each.items()}
+        if route_bytes:  # of the cache, and of one pass
+            host["routes"] = 2 * route_bytes * int(options.number(TOKENS, 0))
+        return EngineMemory(host=host, options=options)
+    host, routes = {"processes": (1 + ranks) * GPU_PROCESS}, {}
+    if route_bytes:
+        chunk = options.prefill_chunk(HUGE_GPU)
+        routes["routes"] = ROUTE_COPIES * route_bytes * chunk
     if options.resident:  # the trainer's estimate has the warm replacements
-        return EngineMemory({"weights": weights} | _resident(options, model), host, options=options)
+        device = {"weights": weights} | _resident(options, model) | routes
+        return EngineMemory(device, host, options=options, route_bytes=route_bytes)
     device = {"weights": weights, "KV cache": options.token_bytes * rollout.longest_sample} | image
     if options.state_bytes:
         device["recurrent states"] = options.states_per_request(0) * options.state_bytes
     if rollout.takes_turns and group.role == "frozen":
         host["offloaded weights"] = ranks * weights
     runtime = GPU_CONTEXT + GPU_WORKSPACE + waiting_bytes(job.sections, group)
-    return EngineMemory(device | {"runtime": runtime}, host, options=options)
+    device |= routes | {"runtime": runtime}
+    return EngineMemory(device, host, options=options, route_bytes=route_bytes)
+
+
+def _route_bytes(job: Resolved, group: EngineGroup, model: ModelSize) -> int:
+    """Return the size of one token's routes in SGLang, which uses int32 and includes dense layers.
+    Return 0 if the engines of `group` report no routes."""
+    experts = model.experts
+    if experts and takes_versions(group) and uses_engine_routes(job.sections, experts):
+        return 4 * model.layers * experts.active
+    return 0
 
 
 def _resident(options: EngineOptions, model: ModelSize) -> dict[str, int]:

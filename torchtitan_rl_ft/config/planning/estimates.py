@@ -74,8 +74,11 @@ def loads(
         for name, nodes in plan.nodes.items():
             if host.name in nodes:
                 ranks, whole = needs[name]
-                devices, part = ranks // len(nodes), whole.part(len(nodes)) if whole else None
+                devices = ranks // len(nodes)
                 gpus = plan.gpus.get(name, host.gpus[:devices])
+                if isinstance(whole, engine_memory.EngineMemory):
+                    whole = whole.on_gpus_of(Load(name, None, gpus=gpus).gpu_bytes)
+                part = whole.part(len(nodes)) if whole else None
                 own.append(Load(name, part, devices=devices, gpus=gpus))
         if plan.on_cluster and (held := round(shared * part_held(plan, host.name))):
             patches = 0 if job.sections.weights.uses_nixl else kept_patch_bytes(version_bytes)

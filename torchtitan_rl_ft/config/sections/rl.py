@@ -136,11 +136,18 @@ class RLSection:
     """Optimizer updates per step, each on its own part of the prompt groups
     (docs/reference/updates.md). The clip acts from the second update on."""
 
-    routing_replay: Annotated[
-        bool, SHAPES_LEARNING, MUTABLE, Unused(when("rl.updates_per_batch", 1))
-    ] = False
-    """In a mixture of experts, train each token with the experts that it chose before the batch's
-    first update (docs/reference/moe.md). The routers still compute the experts' weights."""
+    routing_replay: Annotated[bool, SHAPES_LEARNING] = True
+    """In a mixture of experts, train each token with the experts that it passed when it was sampled
+    (docs/reference/moe.md). The routers still compute the experts' weights."""
+
+    routes_from: Annotated[
+        Literal["auto", "engine", "trainer"],
+        SHAPES_LEARNING,
+        Unused(when("rl.routing_replay", False)),
+    ] = "auto"
+    """Whose choice of experts is replayed. trainer: its own, from before the batch's first update,
+    which matters only with several updates. auto: the engine's, unless the engines cannot report
+    it."""
 
     loss: Annotated[Literal["grpo", "tis", "gspo", "cispo"], SHAPES_LEARNING, Unused(_OWN_LOSS)] = (
         "grpo"

@@ -42,6 +42,7 @@ from torchtitan_rl_ft.base.storage.board import BOARD_ENV, Board
 from torchtitan_rl_ft.config.derived.groups import engine_groups
 from torchtitan_rl_ft.config.derived.model_folder import model_folder
 from torchtitan_rl_ft.config.derived.published import ITEM_BYTES, trained_dtype
+from torchtitan_rl_ft.config.derived.routes import uses_engine_routes
 from torchtitan_rl_ft.config.derived.session_identity import identify
 from torchtitan_rl_ft.config.markers import GROWS_WITH_MODEL
 from torchtitan_rl_ft.config.planning.cluster_plan import ClusterPlan
@@ -52,6 +53,7 @@ from torchtitan_rl_ft.config.resolve import Resolved
 from torchtitan_rl_ft.config.schema.keys import load_schema
 from torchtitan_rl_ft.config.sections import Sections
 from torchtitan_rl_ft.job.session import claim_of, kept_after, record_gpus
+from torchtitan_rl_ft.models.size import read_dimensions
 from torchtitan_rl_ft.reports.otel import export_events
 from torchtitan_rl_ft.serving.engines.health_times import HealthTimes
 from torchtitan_rl_ft.serving.engines.launch import (
@@ -105,6 +107,7 @@ def main(resolved: Resolved) -> int:
     sections, folder = resolved.sections, resolved.run_folder
     model_path = model_folder(resolved)
     on_gpus = sections.job.use_gpus if JobPlan.of(sections).on_cluster else has_accelerator()
+    model = read_dimensions(model_path)
     commands = SGLangCommands(
         sections.rollout,
         model_path,
@@ -115,6 +118,7 @@ def main(resolved: Resolved) -> int:
         load=peak_load(resolved),
         needs_prefix_cache=needs_prefix_cache(resolved),
         reproducible=is_reproducible(resolved),
+        routes=model is not None and uses_engine_routes(sections, model.experts),
     )
     problem = _problem(sections, commands)
     if problem is not None:

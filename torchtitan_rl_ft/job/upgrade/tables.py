@@ -60,6 +60,7 @@ ADDED: dict[str, Callable[[Stored], Any]] = {
     "environment.lenient": _has_agent,
     "rollout.drop_long_prompts": lambda stored: True,
     "rl.clip_against": _clip_against,
+    "rl.routes_from": lambda stored: "trainer",
     "rl.judge_by": lambda stored: "sum" if stored["rl.dynamic_sampling"] else "",
     "rl.data_source_as_json": _workers_got_json,
 }

@@ -37,7 +37,12 @@ from collections.abc import Sequence
 from typing import Any
 
 if __package__:
-    from torchtitan_rl_ft.models.platform import sglang_images, sglang_nixl, sglang_smolvlm
+    from torchtitan_rl_ft.models.platform import (
+        sglang_images,
+        sglang_nixl,
+        sglang_routes,
+        sglang_smolvlm,
+    )
     from torchtitan_rl_ft.models.platform.patching import patch
     from torchtitan_rl_ft.models.platform.sglang_served_model import (
         architectures,
@@ -51,6 +56,7 @@ if __package__:
     )
 else:  # run by path, by an interpreter that may lack this package
     import sglang_nixl  # type: ignore[import-not-found]
+    import sglang_routes  # type: ignore[import-not-found]
     from patching import patch  # type: ignore[import-not-found]
     from sglang_served_model import (  # type: ignore[import-not-found]
         architectures,
@@ -116,6 +122,7 @@ def main(argv: Sequence[str]) -> None:
         argv = [*_families().adapt(architecture), *argv]
     _release_weights(keep="--enable-weights-cpu-backup" in argv)
     sglang_nixl.adapt_to_cpu()
+    sglang_routes.use_plain_memory()
     serve(argv)
 
 

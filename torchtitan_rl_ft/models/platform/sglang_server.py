@@ -29,6 +29,7 @@ if __package__:
         sglang_keys,
         sglang_nixl,
         sglang_pulse,
+        sglang_routes,
         sglang_stages,
         versions,
     )
@@ -45,6 +46,7 @@ else:  # run by path, by an interpreter that may lack this package
     import sglang_keys  # type: ignore[import-not-found]
     import sglang_nixl  # type: ignore[import-not-found]
     import sglang_pulse  # type: ignore[import-not-found]
+    import sglang_routes  # type: ignore[import-not-found]
     import sglang_stages  # type: ignore[import-not-found]
     import versions  # type: ignore[import-not-found]
     from patching import patch  # type: ignore[import-not-found]
@@ -91,6 +93,7 @@ def serve(argv: Sequence[str]) -> None:
         sglang_pulse.add_pulses()
         add_images()
         correct_gemma4()
+        sglang_routes.stream_routes()
         sglang_gate.hold_scheduler()  # for schedulers that are forked
         end_fast_imports()
         run_server(args)
@@ -197,6 +200,7 @@ elif __name__ == "__mp_main__":  # a scheduler that SGLang spawned
     sglang_stages.report_from_stages()
     add_images()
     correct_gemma4()
+    sglang_routes.stream_routes()
     sglang_pulse.add_pulses()
     compile_checksums_at_start()  # it wraps the pulse, which must not see that as a stall
     wait_for_slow_ranks()

@@ -8,8 +8,9 @@ from typing import Any
 import msgspec
 
 from torchtitan_rl_ft.models.token_records.kind import RecordKind
+from torchtitan_rl_ft.models.token_records.routes import EngineRoutes
 
-KINDS: list[type[RecordKind]] = []
+KINDS: list[type[RecordKind]] = [EngineRoutes]
 
 
 def to_json(kinds: Iterable[RecordKind]) -> dict[str, dict[str, Any]]:

@@ -41,6 +41,7 @@ from torchtitan_rl_ft.models.platform import (
     sglang_fork_server,
     sglang_gate,
     sglang_nixl,
+    sglang_routes,
     sglang_server,
     sglang_stages,
     versions,
@@ -88,6 +89,9 @@ class EngineCommands(Protocol):
 
     on_cpu: bool
     reproducible: bool
+    routes: bool
+    """Whether the engines that serve the policy report the experts of each token."""
+
     warm: bool
     """Whether each slot keeps its next engine started (`recovery.warm_engines`)."""
 
@@ -150,12 +154,13 @@ class SGLangCommands:
         load: int = 0,
         needs_prefix_cache: bool = False,
         reproducible: bool = False,
+        routes: bool = False,
     ) -> None:
         """`forked` starts engines from a fork server where that is possible. `load` and
         `needs_prefix_cache` describe the job's requests (config/planning/concurrency.py)."""
         self._rollout, self._model_path, self._folder = rollout, model_path, folder
         self.on_cpu, self.reproducible, self._load = on_cpu, reproducible, load
-        self.warm = warm
+        self.warm, self.routes = warm, routes
         self._needs_prefix_cache = needs_prefix_cache
         self._forked = forked and on_cpu and not rollout.engine_python
         self._fractions: dict[tuple[str, int], StaticFraction] = {}  # by group and size of GPU
@@ -339,6 +344,8 @@ class SGLangCommands:
         if self.reproducible and not self.on_cpu:
             fixed += REPRODUCIBLE_ARGUMENTS
         fixed += stream_arguments(rollout)
+        if self.routes and takes_versions(group):
+            fixed.append(sglang_routes.FLAG)
         if rollout.pause_mode == "in_place" and takes_versions(group):
             # Running requests keep their cache, so an update cannot flush it, and new requests
             # would reuse entries from old weights.

@@ -17,6 +17,7 @@ from urllib.parse import urlsplit
 
 from torchtitan_rl_ft.base.liveness import clock
 from torchtitan_rl_ft.config.sections import EngineGroup
+from torchtitan_rl_ft.models.platform.sglang_routes import FIELD
 from torchtitan_rl_ft.serving.engines.client import Take
 from torchtitan_rl_ft.serving.engines.engine import Engine
 
@@ -110,12 +111,19 @@ class PairedClient:
         # Without a stream, SGLang fails the whole batch when one of its transfers is aborted.
         body = with_rooms(body, str(self._host), self._port) | {"stream": True}
 
+        routes = _PromptRoutes(take) if body.get("return_routed_experts") else None
+
         def prefilled(message: dict[str, Any]) -> None:  # the decode engine repeats its token
             self._prefill.made_progress(clock.now())
+            if routes is not None:
+                routes.prefilled(message)
 
         def decoded(message: dict[str, Any]) -> None:
             _set_first_version(message["meta_info"], self._version)
-            take(message)
+            if routes is None:
+                take(message)
+            else:
+                routes.decoded(message)
 
         prefill = asyncio.create_task(self._prefill.client.generate(body, prefilled, timeout_s))
         decode = asyncio.create_task(self._decode.client.generate(body, decoded, timeout_s))
@@ -124,10 +132,44 @@ class PairedClient:
             if not decode.done():
                 prefill.result()
             await decode
+            if routes is not None and routes.has_waiting_messages:
+                await prefill
         finally:
             prefill.cancel()
             decode.cancel()
             await asyncio.gather(prefill, decode, return_exceptions=True)
+
+
+class _PromptRoutes:
+    """Adds the prefill engine's routes to the messages of the decode engine, which knows only those
+    of the positions that it has computed itself.
+
+    The two engines answer in any order, so a sample's tokens wait for its prefill's message.
+    """
+
+    def __init__(self, take: Take) -> None:
+        self._take = take
+        self._prefilled: dict[int, bytes] = {}  # by sample: the routes that are still to be added
+        self._waiting: dict[int, list[dict[str, Any]]] = {}
+
+    @property
+    def has_waiting_messages(self) -> bool:
+        return bool(self._waiting)
+
+    def prefilled(self, message: dict[str, Any]) -> None:
+        sample = message.get("index", 0)
+        self._prefilled.setdefault(sample, message["meta_info"].get(FIELD, b""))
+        for waiting in self._waiting.pop(sample, ()):
+            self.decoded(waiting)
+
+    def decoded(self, message: dict[str, Any]) -> None:
+        sample, meta = message.get("index", 0), message["meta_info"]
+        if meta["completion_tokens"] and sample not in self._prefilled:
+            self._waiting.setdefault(sample, []).append(message)
+            return
+        if prompt := self._prefilled.get(sample):
+            meta[FIELD], self._prefilled[sample] = prompt + meta.get(FIELD, b""), b""
+        self._take(message)
 
 
 def with_rooms(body: dict[str, Any], host: str, port: int | None) -> dict[str, Any]:

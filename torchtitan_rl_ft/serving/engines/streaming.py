@@ -44,6 +44,7 @@ class _Meta(TypedDict, total=False):
     weight_versions: Any
     queue_time: Any
     first_token_latency: Any
+    routed_experts: bytes
 
 
 class _Message(TypedDict, total=False):

@@ -23,6 +23,7 @@ from torchtitan_rl_ft.base.rpc.server import Handler, RequestError, error_respon
 from torchtitan_rl_ft.config.derived.groups import engine_groups
 from torchtitan_rl_ft.config.planning.placement import engine_arguments
 from torchtitan_rl_ft.models.files import read_metadata
+from torchtitan_rl_ft.models.platform import sglang_routes
 from torchtitan_rl_ft.serving.engines.groups import SlotPlan
 from torchtitan_rl_ft.serving.engines.pool import EnginePool
 from torchtitan_rl_ft.serving.engines.roles import EngineRole
@@ -203,6 +204,8 @@ class Gate:
         keys = {key: getattr(rollout, key) for key in OFFERED_KEYS}
         # A CPU and a GPU have different defaults, and the log-prob limit depends on the dtype.
         keys["engine_args"] = [f"--dtype={layout.dtype}", *engine_arguments(rollout, self._group)]
+        if commands.routes:
+            keys["engine_args"].append(sglang_routes.FLAG)
         files = read_metadata(commands.model_path(self._group))
         offer = m.Offer(keys, self._load, self._needs_prefix_cache, m.layout_name(layout), files)
         return msgspec.msgpack.encode(offer, order="sorted")

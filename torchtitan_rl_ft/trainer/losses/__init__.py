@@ -15,6 +15,7 @@ A user's loss needs no change here: see `rl.loss_function`. To add a built-in on
     batching.py      splits a rank's samples into micro-batches (micro_batch.py)
     shapes.py        the lengths of micro-batches that attention and parallelism allow
     packing.py       packs samples into a micro-batch
+    sample_routes.py reads the engine's routes of samples, for packing
     packed_loss.py   runs the model and the loss on a micro-batch
     logprobs.py      the same without gradients, for the log-probs
     recorder.py      the loss of such a pass

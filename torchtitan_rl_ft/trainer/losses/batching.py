@@ -14,8 +14,11 @@ from dataclasses import dataclass
 import numpy as np
 
 from torchtitan_rl_ft.journal.records import SealedBatch
+from torchtitan_rl_ft.models.token_records.routes import ROUTES
+from torchtitan_rl_ft.trainer.group_link import GroupLink
 from torchtitan_rl_ft.trainer.losses.micro_batch import MicroBatch
 from torchtitan_rl_ft.trainer.losses.packing import Branch, pack, plan_micro_batches, round_up
+from torchtitan_rl_ft.trainer.losses.sample_routes import sorted_by_routes
 
 Plan = list[list[Branch]]
 """The micro-batches of one rank, each as the list of the samples that are packed into it."""
@@ -36,6 +39,8 @@ class MicroBatcher:
         fixed: Whether every micro-batch is padded to the same length.
         limit: The greatest number of tokens in a micro-batch of several samples, or 0 for no limit.
             It is set after a pass has run out of memory.
+        link: Connects the ranks of the group. It is needed only for batches with routes, if the
+            group has several data-parallel ranks.
     """
 
     full_samples: int
@@ -45,12 +50,14 @@ class MicroBatcher:
     fill: bool = True
     fixed: bool = False
     limit: int = 0
+    link: GroupLink | None = None
 
     def split(self, batch: SealedBatch, views: list[np.ndarray], rank: int) -> Iterator[MicroBatch]:
         """Return the micro-batches of one data-parallel rank, longest first.
 
         `views` has the sample indices of each rank of the group. All ranks get the same number of
         micro-batches, because FSDP runs collectives in each; a rank with fewer gets empty ones.
+        If the batch has the engine's routes, this is a collective over the group.
 
         Raises ValueError if a sample is longer than `seq_len` allows.
         """
@@ -59,11 +66,18 @@ class MicroBatcher:
         inputs = np.maximum(batch.lengths() - 1, 0)
         capacity = self._capacity(batch, int(inputs.max(initial=0)))
         most_answers = capacity if self.fill else math.inf
+
+        def in_order(view: np.ndarray, estimate: bool) -> Plan:
+            return plan_micro_batches(batch, view, capacity, most_answers, ignore_routes=estimate)
+
+        def first_fit(view: np.ndarray, estimate: bool) -> Plan:
+            return _first_fit(batch, view, inputs, capacity, ignore_routes=estimate)
+
         # Plan the micro-batches of all ranks in up to two ways, and use the way that runs faster.
-        layouts = [[plan_micro_batches(batch, view, capacity, most_answers) for view in views]]
-        needs_several = max(map(len, layouts[0])) > 1
+        layouts = {in_order: [in_order(view, estimate=True) for view in views]}
+        needs_several = max(map(len, layouts[in_order])) > 1
         if len(views) > 1 and needs_several:
-            layouts.append([_first_fit(batch, view, inputs, capacity) for view in views])
+            layouts[first_fit] = [first_fit(view, estimate=True) for view in views]
 
         def size(branches: list[Branch]) -> int:
             return sum(int(inputs[sample]) - shared for sample, shared in branches)
@@ -74,11 +88,17 @@ class MicroBatcher:
             sizes = [sorted(map(size, plan), reverse=True) for plan in plans]
             return sum(map(max, itertools.zip_longest(*sizes, fillvalue=0)))
 
-        plans = min(layouts, key=lockstep_tokens)
-        plan = sorted(plans[rank], key=size, reverse=True)
-        n_micro_batches = max(1, *map(len, plans))
-        plan += [[]] * (n_micro_batches - len(plan))
+        planner, plans = min(layouts.items(), key=lambda layout: lockstep_tokens(layout[1]))
+        plan, counts = plans[rank], [len(plan) for plan in plans]
         batch.load_records(views[rank])
+        if batch.has_records(ROUTES):
+            # A rank has only the routes of its own samples, so it cannot make the others' plans.
+            plan = planner(sorted_by_routes(batch, views[rank]), estimate=False)
+            counts = [len(plan)]
+            if len(views) > 1:
+                assert self.link is not None
+                counts = self.link.gather(len(plan))
+        plan = sorted(plan, key=size, reverse=True) + [[]] * (max(1, *counts) - len(plan))
         return (pack(batch, branches, self.padded_length(size(branches))) for branches in plan)
 
     def padded_length(self, tokens: int) -> int:
@@ -116,7 +136,9 @@ class MicroBatcher:
         return self.limited(max(self.seq_len, self.full_samples * tokens_per_sample))
 
 
-def _first_fit(batch: SealedBatch, view: np.ndarray, inputs: np.ndarray, capacity: int) -> Plan:
+def _first_fit(
+    batch: SealedBatch, view: np.ndarray, inputs: np.ndarray, capacity: int, *, ignore_routes: bool
+) -> Plan:
     """Plan micro-batches by putting each sample, longest first, into the first one that has room
     for it.
 
@@ -132,5 +154,6 @@ def _first_fit(batch: SealedBatch, view: np.ndarray, inputs: np.ndarray, capacit
         used[place_of[i]] += sizes[i]
     plan: Plan = []
     for place in np.unique(place_of):
-        plan += plan_micro_batches(batch, view[place_of == place], capacity)
+        samples = view[place_of == place]
+        plan += plan_micro_batches(batch, samples, capacity, ignore_routes=ignore_routes)
     return plan

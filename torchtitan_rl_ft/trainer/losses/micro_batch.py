@@ -47,8 +47,11 @@ class MicroBatch:
     paths: Sequence[np.ndarray] = ()
     """For each sample, the indices of its inputs in the micro-batch."""
 
+    engine_routes_SW: np.ndarray | None = None
+    """The experts that the engine chose at each position, or zeros where it chose none."""
+
     routes_TNK: torch.Tensor | None = None
-    """The experts to use, with routing replay (trainer/routing_replay.py)."""
+    """Without those, the experts that this rank chose earlier (trainer/routing_replay.py)."""
 
     images: Sequence[tuple[int, ImageTokens]] = ()
     """Each with the index of its first token."""

@@ -27,7 +27,9 @@ import torch
 from torchtitan_rl_ft.journal.records import SealedBatch
 from torchtitan_rl_ft.journal.views import common_prefix
 from torchtitan_rl_ft.models.images.tokens import find_images, rope_positions
+from torchtitan_rl_ft.models.token_records.routes import ROUTES
 from torchtitan_rl_ft.trainer.losses.micro_batch import MicroBatch, token_labels
+from torchtitan_rl_ft.trainer.losses.sample_routes import equally_routed, packed_routes
 
 
 class Branch(NamedTuple):
@@ -38,19 +40,30 @@ class Branch(NamedTuple):
 
 
 def plan_micro_batches(
-    batch: SealedBatch, samples: np.ndarray, capacity: int, most_answers: float = math.inf
+    batch: SealedBatch,
+    samples: np.ndarray,
+    capacity: int,
+    most_answers: float = math.inf,
+    *,
+    ignore_routes: bool = False,
 ) -> list[list[Branch]]:
     """Fill micro-batches of at most `capacity` positions with `samples`, in the given order.
 
     Any order is correct; that of `journal.views.prefix_views` shares the most. Answer tokens need
     memory even where they share a position, so `most_answers` limits those of a micro-batch.
+
+    If the batch has the engine's routes, samples share a prefix only as far as those agree. With
+    `ignore_routes`, no routes are fetched, and the plan is only an estimate.
     """
     tokens, offsets = batch.arrays["tokens"], batch.arrays["sample_offsets"].tolist()
+    compares_routes = batch.has_records(ROUTES) and not ignore_routes
     micro_batches: list[list[Branch]] = []
     previous, used, answers = tokens[:0], 0, 0
     for sample in samples.tolist():
         inputs = tokens[offsets[sample] : offsets[sample + 1]][:-1]
         shared = common_prefix(previous, inputs)
+        if shared and compares_routes:
+            shared = equally_routed(batch, micro_batches[-1][-1].sample, sample, shared)
         while 0 < shared < len(inputs) and max(inputs[shared - 1], inputs[shared]) < 0:
             shared -= 1  # different images may begin with the same ids
         own = np.count_nonzero(batch.arrays["loss_mask"][offsets[sample] : offsets[sample + 1]])
@@ -101,6 +114,7 @@ def pack(batch: SealedBatch, branches: list[Branch], length: int) -> MicroBatch:
         answer_lengths=[len(answer) for answer in targets[1:]],
         n_tokens=used,
         paths=paths,
+        engine_routes_SW=packed_routes(batch, [b.sample for b in branches], paths, length),
         images=images,
         rope_3S=rope_3S,
     )

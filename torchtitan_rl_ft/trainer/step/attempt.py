@@ -70,7 +70,7 @@ class Update:
         weight: The fraction of the batch's loss weight that this update's samples have.
         old_logprobs: Each token's log-prob before the batch's first update, [T]. It is None in the
             first update, where the current log-probs are the old ones.
-        routes: With routing replay, the experts that were chosen for those old log-probs.
+        routes: The experts that gave those old log-probs, if the trainer replays its own.
     """
 
     index: int = 0

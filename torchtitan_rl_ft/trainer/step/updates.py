@@ -19,6 +19,7 @@ import numpy as np
 import torch
 
 from torchtitan_rl_ft.journal.records import SealedBatch
+from torchtitan_rl_ft.models.token_records.routes import ROUTES
 from torchtitan_rl_ft.trainer.checkpoint.host_copy import Buffer, HostCopy
 from torchtitan_rl_ft.trainer.errors import until_it_fits
 from torchtitan_rl_ft.trainer.losses.micro_batch import MicroBatch
@@ -71,6 +72,8 @@ class Updates:
         train, so nothing is exchanged."""
         attempt, old, replay = self._attempt, part.update.old_logprobs, self._attempt.model.replay
         assert old is not None
+        if part.batch.has_records(ROUTES):  # every pass replays the engine's
+            replay = None
         routes = None if replay is None else Routes(replay.positions)
         update = replace(part.update, routes=routes, reruns=attempt.reruns(part))
         part = replace(part, update=update)
