@@ -10,7 +10,8 @@ The supervisor, serving, rollout, the reward workers and the lighthouse are real
 servers and ranks are scripted. One process plays all nodes, with a real `PlaceActor` per place.
 Ray is replaced by calls over a Unix socket, so its CPU time is missing.
 
-`--part faults` runs the 235B recipe instead, and takes nodes away from it.
+`--part faults` runs the 235B recipe instead, and takes nodes away from it. `--part records`
+measures what the records of tokens add.
 """
 
 from __future__ import annotations
@@ -47,7 +48,7 @@ def drawn_tokens(serving: RoleClient) -> int:
     return serving.get("/v1/status", deadline_s=60)["drawn_tokens"]
 
 
-def run_step(job: Job, load: Load, serving: RoleClient) -> None:
+def run_step(job: Job, load: Load, serving: RoleClient, kills: bool) -> None:
     limit_s = 120 + 4 * load.tokens / load.tokens_per_s
 
     def kill_is_due() -> bool:
@@ -57,8 +58,9 @@ def run_step(job: Job, load: Load, serving: RoleClient) -> None:
 
     rollout = job.process_of("rollout")
     release(job)
-    job.wait_for(kill_is_due, "tokens", limit_s)
-    process.kill(rollout)
+    if kills:
+        job.wait_for(kill_is_due, "tokens", limit_s)
+        process.kill(rollout)
     job.wait_for((job.folder.path / DONE).exists, "the step", limit_s)
 
 
@@ -73,7 +75,7 @@ def kept_responses(job: Job, load: Load, path: Path, token: str) -> tuple[int, f
     return len(lengths), cpu_s
 
 
-def measure(load: Load, folder: Path) -> dict[str, Any]:
+def measure(load: Load, folder: Path, *, kills: bool = True) -> dict[str, Any]:
     with started(load, folder) as job, contextlib.ExitStack() as stack:
         token = next(job.state.glob("*/*.token")).read_text()
         serving = RoleClient(
@@ -83,13 +85,13 @@ def measure(load: Load, folder: Path) -> dict[str, Any]:
         roles = {role: stack.enter_context(RoleWatch(job.folder, role, token)) for role in ROLES}
         responses = step_file(job.folder, load.finished_steps + load.steps)
         began_s = time.monotonic()
-        run_step(job, load, serving)
+        run_step(job, load, serving, kills)
         took_s, drawn = time.monotonic() - began_s, drawn_tokens(serving)
         job.wait_for(responses.exists, "the responses")
         stack.close()
         kept, keeping_s = kept_responses(job, load, responses, token)
         restarted = [e.data["subject"] for e in job.events(Kind.SPAWN)]
-        for name in (*set(restarted), "rollout"):
+        for name in (*set(restarted), *["rollout"] * kills):
             restarted.remove(name)
         faults = [e.cause for e in job.events(Kind.FAULT) if e.data.get("subject") != "rollout"]
         dead = [f"trainer-{group}" for group in roles["rollout"].dead_groups]
@@ -139,7 +141,7 @@ def aims_of(rows: list[dict[str, Any]]) -> dict[str, Aim]:
 def main() -> int:
     parser = options(__doc__, quick="only 512 x 8k tokens")
     parser.add_argument("--rounds", type=int, default=1, help="runs per size; intervals need two")
-    run_part(parser, {"faults": "real_size.large.faults"})
+    run_part(parser, {"faults": "real_size.large.faults", "records": "real_size.records"})
     args = parser.parse_args()
     if args.rounds < 1:
         parser.error("--rounds must be at least 1")

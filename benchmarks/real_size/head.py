@@ -6,7 +6,7 @@ import sys
 from dataclasses import replace
 from unittest.mock import Mock, patch
 
-from benchmarks.real_size import stand_in_ray
+from benchmarks.real_size import routes, stand_in_ray
 from benchmarks.real_size.load import GPUS_PER_NODE, current
 
 from torchtitan_rl_ft import cli
@@ -35,6 +35,8 @@ def write_plan(start: Start) -> None:
 
 def scripted_specs(sections: Sections, folder: RunFolder) -> list[RoleSpec]:
     modules = {"serving": f"{__package__}.head"}
+    if current().routes:
+        modules["rollout"] = modules["serving"]
     for group in range(sections.fault_tolerance.replica_groups):
         modules[f"trainer-{group}"] = f"{__package__}{'.large' * current().large}.trainer"
     return [
@@ -45,6 +47,8 @@ def scripted_specs(sections: Sections, folder: RunFolder) -> list[RoleSpec]:
 
 if __name__ == "__main__":
     sys.modules["torchtitan_rl_ft.supervisor.launchers.ray_cluster"] = stand_in_ray
+    if current().routes and "rollout" in sys.argv:
+        patch("torchtitan_rl_ft.job.roles.rollout.needed_kinds", return_value=[routes.KIND]).start()
     with (
         patch.object(cluster, "connect"),
         patch.object(cluster, "survey", return_value=Mock(layout=None, warnings=[])),

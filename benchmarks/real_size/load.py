@@ -41,6 +41,9 @@ class Load(msgspec.Struct, frozen=True):
 
     speed: float = 1.0
 
+    routes: bool = False
+    """Whether tokens have the records of routes.py."""
+
     @property
     def tokens(self) -> int:
         return self.samples * self.length

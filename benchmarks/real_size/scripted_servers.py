@@ -7,6 +7,7 @@ wake-up of the control plane, and hide its cost.
 from __future__ import annotations
 
 import asyncio
+import base64
 import contextlib
 import functools
 import random
@@ -18,6 +19,7 @@ import msgspec
 import numpy as np
 from aiohttp import web
 
+from benchmarks.real_size import routes
 from benchmarks.real_size.load import CYCLE, current
 
 from torchtitan_rl_ft.weights.chunk_set import ChunkSet
@@ -31,10 +33,19 @@ STREAM_INTERVAL = 32
 PARAMETERS = 300
 
 
+def _block_ids(block: int) -> list[int]:
+    return list(CYCLE[block * STREAM_INTERVAL :][:STREAM_INTERVAL])
+
+
+@functools.cache
+def _block_routes(block: int) -> bytes:
+    return base64.b64encode(routes.rows(_block_ids(block)))
+
+
 @functools.cache
 def _message_template(block: int) -> bytes:
     """An event with SGLang's fields and the tokens of one block of `CYCLE`."""
-    ids = list(CYCLE[block * STREAM_INTERVAL :][:STREAM_INTERVAL])
+    ids = _block_ids(block)
     logprobs = np.random.default_rng(block).exponential(0.5, len(ids)).astype(np.float32).tolist()
     meta = {
         "id": "%(id)b",
@@ -51,6 +62,8 @@ def _message_template(block: int) -> bytes:
         "cached_tokens_details": None,
         "dp_rank": None,
     }
+    if current().routes:
+        meta["routed_experts"] = "%(routes)b"
     message = {"text": "word" * len(ids), "output_ids": ids, "meta_info": meta}
     return b"data: %b\n\n" % msgspec.json.encode(message | {"index": msgspec.Raw(b"%(index)d")})
 
@@ -64,6 +77,10 @@ def _message(
         finish = b'{"type":"%b"},"weight_versions":[%b]' % (b"abort" if left else b"length", span)
     block = (sampling["sampling_seed"] - left // STREAM_INTERVAL) % (len(CYCLE) // STREAM_INTERVAL)
     values = {b"index": index, b"done": done, b"version": version, b"finish": finish}
+    if current().routes:
+        values[b"routes"] = _block_routes(block)
+        if inputs := sampling.pop("recorded_inputs", None):
+            values[b"routes"] = base64.b64encode(routes.rows(inputs + _block_ids(block)))
     return _message_template(block) % (values | {b"id": rid.encode()})
 
 
@@ -89,6 +106,10 @@ class Engine:
         body = {key: msgspec.json.decode(raw) for key, raw in fields.items() if key != "input_ids"}
         match request.path:
             case "/generate" if body.get("stream"):
+                if (start := body.get("routed_experts_start_len", -1)) >= 0:
+                    inputs = msgspec.json.decode(fields["input_ids"])
+                    for sampling, ids in zip(body["sampling_params"], inputs, strict=True):
+                        sampling["recorded_inputs"] = ids[start + 1 :]
                 return await self._stream(request, body["sampling_params"])
             case "/generate":  # a probe
                 return web.json_response({"meta_info": {"id": body["rid"]}})

@@ -3,6 +3,7 @@ lighthouse's quorum, downloads the batch, commits it and publishes a manifest.""
 
 from __future__ import annotations
 
+import functools
 import os
 import secrets
 import sys
@@ -16,6 +17,7 @@ from typing import Any
 import msgspec
 import numpy as np
 
+from benchmarks.real_size import routes
 from benchmarks.real_size.load import CYCLE, current
 from benchmarks.real_size.stand_in_ray import node_name
 
@@ -113,6 +115,16 @@ def check(batch: SealedBatch) -> int:
     return batch.n_tokens
 
 
+def check_routes(ledger: LedgerClient, batch: SealedBatch, group: int) -> None:
+    """Download the records of the group's samples. Each token must have its own."""
+    load, offsets = current(), batch.arrays["sample_offsets"]
+    read = functools.partial(ledger.records, batch.batch_id)
+    for sample in range(group, batch.n_samples, load.replica_groups):
+        found = batch.reading_records(read).sample_records(routes.KIND.name, sample).values
+        tokens = batch.arrays["tokens"][offsets[sample] + 1 : offsets[sample + 1]]
+        assert np.array_equal(found[:: routes.WIDTH], routes.first_experts(tokens))
+
+
 def download_and_discard(run: RunFolder, batch_id: int) -> int:
     """Returns the number of tokens. One machine has no memory for the copies of all groups."""
     url = f"{run.role_url('rollout')}/v1/batches/{batch_id}"
@@ -161,6 +173,8 @@ def main() -> None:
                     shares = equal_shares(download_and_discard(run, ref.batch_id))
                 else:
                     shares = equal_shares(check(ledger.batch(ref)))
+                if load.routes:
+                    check_routes(ledger, ledger.batch(ref), group)
                 time.sleep(max(0.0, due_s - time.monotonic()))
                 due_s = time.monotonic() + load.step_s
                 quorum()

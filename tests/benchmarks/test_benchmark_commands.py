@@ -11,6 +11,7 @@ from benchmarks.common.catalog import FOLDER, summaries
 PARTS = [
     "large_job --part export",
     "real_size --part faults",
+    "real_size --part records",
     "semi_sync --part rounding",
 ]
 
