@@ -30,8 +30,8 @@ STEPS, QUICK_STEPS = 4, 2
 JOB = (
     "--fault_tolerance.replica_groups 1 --rollout.engines 1 --rl.groups_per_step 8 "
     "--rl.samples_per_prompt 4 --rl.eval_prompts 0 --rl.mode sync --rl.skip_zero_gradient false "
-    "--rollout.max_prompt_tokens 8 --rollout.max_response_tokens 32 --optimizer.lr 1e-9 "
-    "--model.flavor hf --training.mixed_precision_param bfloat16 --checkpoint.enable false "
+    "--rollout.max_prompt_tokens 8 --rollout.max_response_tokens 24 --optimizer.lr 1e-9 "
+    "--model.flavor hf --training.mixed_precision_param bfloat16 "
     '--rollout.engine_args ["--dtype=bfloat16"]'
 )
 MODEL = {
