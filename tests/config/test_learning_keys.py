@@ -100,6 +100,8 @@ EFFECTS = {
     "rl.clip_against": Effect(weights, "engine"),
     "rl.ratio_cap": Effect(weights, 1.2),
     "rl.trust_region": Effect(weights, 0.005),
+    "rl.max_sample_ratio": Effect(weights, 1.1),
+    "rl.score_centering": Effect(weights, True),
     "rl.kl_coef": Effect(weights, 0.5),
     "rl.kl_reference": Effect(weights, "other", {"rl.kl_coef": 0.5}),
     "rl.teacher": Effect(weights, "teacher"),

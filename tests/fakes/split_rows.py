@@ -17,6 +17,7 @@ import torch
 from context_ranks import build, config_of, on_ranks
 from family_gradients import BATCH, BRANCHES, ROW
 from hf_models import make_model
+from made_up_choices import with_random_choices
 from moe_models import make_moe
 from split_cases import CASES
 from torch._dynamo.utils import counters
@@ -28,6 +29,7 @@ from wrapped_models import CONFIGS, make_wrapped
 
 from torchtitan_rl_ft.models.platform import compiling
 from torchtitan_rl_ft.models.tiny import TinySpec, make_tiny_model
+from torchtitan_rl_ft.models.token_records.choices import TruncatedSet
 from torchtitan_rl_ft.trainer.losses.logprobs import packed_logprobs
 from torchtitan_rl_ft.trainer.losses.micro_batch import OLD_LOGPROB, REFERENCE_LOGPROB
 from torchtitan_rl_ft.trainer.losses.packed_loss import packed_loss
@@ -58,10 +60,12 @@ def make(folder, name):
 
 def rows_of(batcher):
     """A tree with shared prompts, a row whose only answer token is on one rank, and padding."""
+    kind = batcher.choices
+    batch = with_random_choices(BATCH, kind, 16) if kind else BATCH
     rows = [
-        pack(BATCH, BRANCHES, batcher.padded_length(ROW.n_tokens + 130)),
-        pack(BATCH, [Branch(0, 0)], batcher.padded_length(1)),
-        pack(BATCH, [], batcher.padded_length(0)),
+        pack(batch, BRANCHES, batcher.padded_length(ROW.n_tokens + 130), kind),
+        pack(batch, [Branch(0, 0)], batcher.padded_length(1), kind),
+        pack(batch, [], batcher.padded_length(0), kind),
     ]
     for row in rows:
         row.labels_BAC[0, :, REFERENCE_LOGPROB] = torch.from_numpy(np.sin(row.tokens_A) - 3)
@@ -106,7 +110,8 @@ def errors(folder, case):
     chooser = "torchtitan.distributed.compile._maybe_regional_inductor_backend"
     with mock.patch(chooser, return_value=case.compiler):
         model, layout = build(config)
-    batcher = build_batcher(config, config.model_spec.model, layout.asked)
+    choices = TruncatedSet() if case.loss.get("truncated") else None
+    batcher = build_batcher(config, config.model_spec.model, layout.asked, choices)
     loss, rows = PolicyLoss.Config(record=True, **case.loss).build(), rows_of(batcher)
 
     def placed(row):

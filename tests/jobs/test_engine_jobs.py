@@ -150,7 +150,7 @@ PREFILL, DECODE = "engine-0", "engine-1"
 STEPS = 6
 KEYS = """
     --fault_tolerance.replica_groups 1 --rl.samples_per_prompt 2 --rl.eval_prompts 0
-    --rollout.engine_args=--disaggregation-transfer-backend=nixl
+    --rollout.engine_args=--disaggregation-transfer-backend=nixl --rollout.top_p 0.95
 """
 
 

@@ -23,7 +23,9 @@ pytestmark = [pytest.mark.extended, pytest.mark.timeout(600)]
 
 
 def test_three_groups(tmp_path):
-    keys = f"{layout(seed=1, groups=3, minimum=3)} {EVALUATES}"
+    """Its tokens have the other record of choices: the likeliest tokens."""
+    corrections = "--rl.score_centering true --rl.max_sample_ratio 1.01"
+    keys = f"{layout(seed=1, groups=3, minimum=3)} {EVALUATES} {corrections}"
     calm = run_calmly(tmp_path / "calm", f"{keys} --rollout.engines 2")
     assert trace_of_kills(calm, UnhurriedJob(tmp_path / "killed", keys), 3, 3) == 0
 

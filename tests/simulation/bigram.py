@@ -64,10 +64,11 @@ class Bigram:
         return loss
 
     @torch.no_grad()
-    def logprobs(self, row):
+    def logprobs(self, row, *, with_masses=False):
         recorder = PolicyLoss(PolicyLoss.Config(record=True))
         self.run_micro_batch(row, recorder)
-        return recorder.take_logprobs()
+        logprobs = recorder.take_logprobs()
+        return torch.stack([logprobs, 0 * logprobs], -1) if with_masses else logprobs
 
     def clip_grad_norm(self, max_norm=None):
         max_norm = max_norm or self.config.training.max_norm

@@ -14,6 +14,7 @@ import msgspec
 import numpy as np
 import run_host
 from built_trainers import KEYS, SPEC, Run
+from made_up_choices import with_random_choices
 from moe_models import make_moe
 from rollout_parts import Host, Running, ScriptedServing
 from safetensors.numpy import save_file
@@ -38,6 +39,7 @@ from torchtitan_rl_ft.rollout.plugins import open_source
 from torchtitan_rl_ft.rollout.settings import load_codec
 from torchtitan_rl_ft.task.plugins.protocols import PluginContext, Prompt, Response
 from torchtitan_rl_ft.task.rewards.weighted import open_rewards
+from torchtitan_rl_ft.trainer.losses import batching
 
 PLAIN = {
     "model.hf_assets_path": "./model",
@@ -173,6 +175,8 @@ def weights(folder, keys):
         return batch
 
     with Run(folder / "run") as run:
+        if keys.get("rl.score_centering"):
+            run.enter_context(_made_up_choices())
         if keys.get("rl.teacher"):
             run.enter_context(mock.patch.object(run_host, "made_up_batch", with_teacher))
         del run.keys["optimizer.eps"]
@@ -190,6 +194,16 @@ def weights(folder, keys):
 def records(folder, keys):
     """What the engines must report for each token."""
     return needed_kinds(job_of(folder, keys))
+
+
+def _made_up_choices():
+    """The trainer finds choices in the batches, which have none in the journal."""
+    pack = batching.pack
+
+    def with_choices(batch, branches, length, kind):
+        return pack(with_random_choices(batch, kind, 16), branches, length, kind)
+
+    return mock.patch.object(batching, "pack", with_choices)
 
 
 def window(folder, keys):

@@ -13,12 +13,13 @@ from __future__ import annotations
 import copy
 import math
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from fractions import Fraction
 from pathlib import Path
 from typing import Any
 
 import torch
+from made_up_choices import allowed_by
 from safetensors.torch import load_file
 from torch import Tensor, nn
 from transformers import AutoModelForCausalLM
@@ -46,6 +47,7 @@ DOCUMENTED_DEFAULTS = {
     "rl.clip_ratio_high": 0.2,
     "rl.ratio_cap": 2.0,
     "rl.trust_region": 0.0,
+    "rl.score_centering": False,
     "rl.kl_coef": 0.0,
     "rl.entropy_coef": 0.0,
     "rl.mask_truncated": False,
@@ -53,6 +55,7 @@ DOCUMENTED_DEFAULTS = {
     "rl.overlong_buffer_tokens": 0,
     "rl.overlong_penalty": 1.0,
     "rollout.temperature": 1.0,
+    "rollout.top_p": 1.0,
 }
 
 
@@ -65,6 +68,7 @@ class Batch:
     engine_logprobs: Tensor  # [N, L]
     versions: Tensor  # [N, L]
     routes: Tensor | None = None  # [N, L, layers, active experts]: the engine's, for each input
+    allowed: Tensor | None = None  # [N, L, V]: the tokens over which log-probs are normalized
 
     def __len__(self) -> int:
         return len(self.tokens)
@@ -171,7 +175,41 @@ class Reference:
 
     def every_logprob(self, model: nn.Module, batch: Batch) -> Tensor:
         logits = model(batch.tokens[:, :-1], use_cache=False).logits
+        if batch.allowed is not None:
+            logits = logits.masked_fill(~batch.allowed, -1e4)
         return (logits / self.keys["rollout.temperature"]).log_softmax(-1)
+
+    @torch.no_grad()
+    def engine_policy(self, batch: Batch) -> Tensor:
+        """[N, L, V]. A version is the earlier policy that best explains its tokens' log-probs."""
+        recent = self.policies[-1 - self.keys["rl.max_policy_age"] :]
+        whole = replace(batch, allowed=None)
+        errors = torch.stack([self.logprobs(m, whole) - batch.engine_logprobs for m in recent])
+        every = torch.stack([self.every_logprob(model, batch) for model in recent])
+        found = every[-1].clone()
+        for version in batch.versions[batch.mask].unique():
+            tokens = batch.mask & (batch.versions == version)
+            found[tokens] = every[errors[:, tokens].abs().sum(1).argmin()][tokens]
+        return found
+
+    def as_sampled(self, batch: Batch) -> tuple[Batch, Tensor | None]:
+        """The batch under `top_p`, and the engine's probabilities if the loss needs them."""
+        if self.keys["rollout.top_p"] == 1 and not self.keys["rl.score_centering"]:
+            return batch, None
+        engine = self.engine_policy(batch).exp()
+        allowed = allowed_by(engine, self.keys["rollout.top_p"]) | ~batch.mask[..., None]
+        mass = (engine * allowed).sum(-1)
+        logprobs = batch.engine_logprobs - mass.log()
+        sampled = replace(batch, allowed=allowed, engine_logprobs=logprobs)
+        return sampled, engine * allowed / mass[..., None]
+
+    def mean_score(self, model: nn.Module, batch: Batch, engine: Tensor) -> Tensor:
+        """Its gradient is the engine's mean of the weighted gradient of a token's log-prob."""
+        keys, every = self.keys, self.every_logprob(model, batch)
+        low, high = 0, keys["rl.ratio_cap"]
+        if keys["rl.loss"] == "cispo" and keys["rl.clip_against"] == "engine":
+            low, high = 1 - keys["rl.clip_ratio_low"], 1 + keys["rl.clip_ratio_high"]
+        return (every.detach().exp().clamp(low * engine, high * engine) * every).sum(-1)
 
     def logprobs(self, model: nn.Module, batch: Batch) -> Tensor:
         return self.every_logprob(model, batch).gather(-1, batch.tokens[:, 1:, None])[..., 0]
@@ -219,11 +257,15 @@ class Reference:
         return torch.where(q > limit, limit / q.detach(), 1.0) * (q - q.log() - 1)
 
     def loss(self, model: nn.Module, batch: Batch) -> Tensor:
-        logprobs = self.logprobs(model, batch)
-        losses = self.engine_weights(logprobs, batch) * self.token_losses(logprobs, batch)
-        losses = losses * self.trusted(logprobs, batch)
+        sampled, engine = self.as_sampled(batch)
+        logprobs = self.logprobs(model, sampled)
+        losses = self.engine_weights(logprobs, sampled) * self.token_losses(logprobs, sampled)
+        if self.keys["rl.score_centering"]:
+            losses = losses + batch.advantages[:, None] * self.mean_score(model, sampled, engine)
+        losses = losses * self.trusted(logprobs, sampled)
         if kl_coef := self.keys["rl.kl_coef"]:
-            losses = losses + kl_coef * self.kl(logprobs, batch)
+            whole = logprobs if sampled is batch else self.logprobs(model, batch)
+            losses = losses + kl_coef * self.kl(whole, batch)
         if entropy_coef := self.keys["rl.entropy_coef"]:
             policy = torch.distributions.Categorical(logits=self.every_logprob(model, batch))
             losses = losses - entropy_coef * policy.entropy()

@@ -17,6 +17,7 @@ class Case:
 FAMILIES = ("llama2", "llama3", "qwen2-yarn", "moe", "gemma3", "mistral", "olmo2", "phi3-longrope")
 FAMILIES += ("glm4", "ministral3", "seed_oss", "smollm3")
 TENSOR, EXPERTS = {"tensor_parallel_degree": 2}, {"expert_parallel_degree": 2}
+CORRECTED = {"kind": "gspo", "truncated": True, "score_centering": True, "max_sample_ratio": 1.5}
 CASES = {
     2: {
         **{model: Case(model) for model in ("4-2", "9-3", "1-1", *FAMILIES)},
@@ -24,6 +25,7 @@ CASES = {
         "later-update": Case(loss={"kind": "gspo", "decoupled": True}),
         "kl-entropy": Case(loss={"kind": "cispo", "kl_coef": 0.1, "entropy_coef": 0.1}),
         "trust-region": Case(loss={"kind": "gspo", "decoupled": True, "trust_region": 0.02}),
+        "corrected": Case(loss=CORRECTED),
         "teacher": Case(loss={"teacher_coef": 0.5, "temperature": 0.6}),
         "own-loss": Case(loss={"function": "split_rows:squared"}),
         "full": Case("gemma3", checkpointing="full"),
@@ -40,6 +42,7 @@ CASES = {
     4: {
         "14-2": Case("14-2", degree=4),
         "tensor": Case(parallelism=TENSOR, loss={"kind": "gspo"}),
+        "tensor-corrected": Case(parallelism=TENSOR, loss=CORRECTED),
         "tensor-experts": Case("moe", parallelism=TENSOR | EXPERTS),
         "partial_dtensor": Case(parallelism=TENSOR | {"spmd_backend": "partial_dtensor"}),
     },

@@ -353,7 +353,7 @@ def test_the_warm_up_runs_each_kind_of_pass_and_leaves_no_trace(
         return phase(), row.input_BS.numel(), bool(torch.compiler.config.dynamic_sources)
 
     generators, passes = [], before(monkeypatch, rl_trainer, "packed_loss", note)
-    scored = before(monkeypatch, rl_trainer, "packed_logprobs", lambda *_: None)
+    scored = before(monkeypatch, rl_trainer, "packed_logprobs", lambda *_, **__: None)
     waits = before(monkeypatch, rl_trainer, "long_work", lambda link, *measure: measure)
     run.set(rl__updates_per_batch=updates, compile__enable=compiled, compile__components="[]")
     trainer = run.build()

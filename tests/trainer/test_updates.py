@@ -88,7 +88,7 @@ def test_the_clip_acts_and_the_four_losses_differ():
 def with_sample_ratios(trainer):
     def forward_backward(rows):
         labels, now = rows.labels_BAC[0], trainer.logprobs(rows)[0]
-        samples = (now - trainer.loss_fn.old_logprobs(now, labels)).split(rows.answer_lengths)
+        samples = (now - trainer.loss_fn.policies(now, labels).old).split(rows.answer_lengths)
         labels[:, SAMPLE_LOG_RATIO] = torch.cat([s.mean().expand_as(s) for s in samples])
         return Trainer.forward_backward(trainer, rows)
 

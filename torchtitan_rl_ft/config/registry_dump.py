@@ -31,12 +31,15 @@ _SET_FROM_KEYS = {
     "loss.clip_ratio_high": "rl.clip_ratio_high",
     "loss.ratio_cap": "rl.ratio_cap",
     "loss.trust_region": "rl.trust_region",
+    "loss.max_sample_ratio": "rl.max_sample_ratio",
+    "loss.score_centering": "rl.score_centering",
     "loss.kl_coef": "rl.kl_coef",
 }
 """Fields that the trainer takes from a key. Setting the field therefore sets the key."""
 
 _REFUSED = {
     "loss.temperature": "set rollout.temperature, which the loss must follow",
+    "loss.truncated": "it follows from rollout.top_p and rollout.top_k",
     "loss.on_policy": "it follows from rl.mode",
     "loss.decoupled": "it follows from rl.clip_against",
     "loss.teacher_coef": "set rl.teacher and rl.teacher_coef",

@@ -22,6 +22,7 @@ from msgspec import Meta, Struct
 
 from torchtitan_rl_ft.base.limits import TOO_DEEP, is_too_deep
 from torchtitan_rl_ft.config.derived.groups import POLICY
+from torchtitan_rl_ft.config.sections.rollout import decodes_greedily
 from torchtitan_rl_ft.journal.token_records import SampleRecords
 from torchtitan_rl_ft.models.token_records import kinds
 from torchtitan_rl_ft.models.token_records.kind import RecordKind
@@ -55,9 +56,6 @@ LegTrace = tuple[str, float, float | None, float, int, float | None]
 """The timing of one engine's work on a sample, as (engine, sent_ms, first_token_ms, end_ms, tokens,
 queue_ms). `queue_ms` is a duration. The other times count from the request's arrival at serving."""
 
-GREEDY_BELOW = 1e-6
-"""SGLang decodes greedily if the temperature is below this value."""
-
 
 def logprob_temperature(temperature: float, top_k: int) -> float:
     """Return the temperature at which SGLang computes the log-probs that it reports.
@@ -66,7 +64,7 @@ def logprob_temperature(temperature: float, top_k: int) -> float:
     top-p truncate it. For greedy decoding it reports the log-softmax of the unscaled logits, which
     is temperature 1.
     """
-    return 1.0 if temperature < GREEDY_BELOW or top_k == 1 else temperature
+    return 1.0 if decodes_greedily(temperature, top_k) else temperature
 
 
 class RequestRejected(Exception):

@@ -25,6 +25,7 @@ from torchtitan_rl_ft.base.exit_codes import ExitCode
 from torchtitan_rl_ft.base.liveness import progress, pulse
 from torchtitan_rl_ft.base.liveness.phase_limits import request_limit_s
 from torchtitan_rl_ft.base.run_folder import start_count
+from torchtitan_rl_ft.config.derived.choices import choices_kind
 from torchtitan_rl_ft.config.derived.lora import (
     keeps_base_as_reference,
     trainer_lora,
@@ -174,7 +175,8 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
             self._lora.reset(config.rl.seed)
             self.checkpointer.leave_out_base(self._lora, self._job.get("training.dtype"))
         self.frozen = frozen_parameters(self.model_parts, self._reference)
-        self.batcher = build_batcher(config, self.model_config, self.parallel_dims.asked)
+        choices = choices_kind(config.rl, config.rollout)
+        self.batcher = build_batcher(config, self.model_config, self.parallel_dims.asked, choices)
         self.batcher.link = self.link
         self._throughput = self._build_throughput()
         self._memory.catch_up(self.batcher, self.link)
@@ -473,21 +475,19 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
             )
         return micro_batch
 
-    def logprobs(self, micro_batch: MicroBatch) -> torch.Tensor:
-        """The log-probs of one micro-batch, from a pass without gradients."""
+    def logprobs(self, micro_batch: MicroBatch, *, with_masses: bool = False) -> torch.Tensor:
+        """The log-probs of one micro-batch, from a pass without gradients (losses/logprobs.py)."""
         return self._memory.run(
-            micro_batch, self.batcher, lambda: self._packed_logprobs(micro_batch)
+            micro_batch, self.batcher, lambda: self._packed_logprobs(micro_batch, with_masses)
         )
 
-    def _packed_logprobs(self, micro_batch: MicroBatch) -> torch.Tensor:
-        micro_batch, labels_BAC = (
-            self._parallelized(micro_batch),
-            to_device(micro_batch.labels_BAC, self.device),
-        )
-        micro_batch = self._towers[0].with_features(micro_batch)
+    def _packed_logprobs(self, micro_batch: MicroBatch, with_masses: bool) -> torch.Tensor:
+        labels_BAC = to_device(micro_batch.labels_BAC, self.device)
+        micro_batch = self._towers[0].with_features(self._parallelized(micro_batch))
+        model, recorder = self.model_parts[0], self.loss_fn.recorder
         with self._routed(micro_batch), self.train_context():
             return packed_logprobs(
-                self.model_parts[0], micro_batch, labels_BAC, self.loss_fn.recorder
+                model, micro_batch, labels_BAC, recorder, with_masses=with_masses
             )
 
     def run_micro_batch(self, micro_batch: MicroBatch, loss_fn: BaseLoss) -> torch.Tensor:

@@ -148,11 +148,16 @@ def test_a_run_prints_and_records_the_warnings_of_preview_and_check(run, monkeyp
     Path("test.csv").write_text("question,answer\n100+200,300\n")
     code, _, err = run(
         *("run", "job.toml", "--rollout.max_prompt_tokens", "4", "--data.eval_path", "test.csv"),
-        *("--rollout.top_p", "0.9", "--rollout.weight_transport", "disk"),
+        *("--rl.max_policy_age", "1", "--rollout.weight_transport", "disk"),
     )
     assert code == 0, err
     recorded = " ".join(event.cause for event in read_events(Path("events")))
-    for text in ("1 of 2 prompts", "1 of 1 evaluation prompts", "is truncated", "does not fit"):
+    for text in (
+        "1 of 2 prompts",
+        "1 of 1 evaluation prompts",
+        "ignores max_policy_age",
+        "does not fit",
+    ):
         assert err.count(text) == recorded.count(text) == 1
 
 

@@ -95,7 +95,7 @@ sglang/srt/layers/moe/topk.py biased_grouped_topk
 sglang/srt/layers/quantization/unquant.py apply
 sglang/srt/layers/rotary_embedding/base.py forward_native
 sglang/srt/layers/rotary_embedding/factory.py get_rope_cpu
-sglang/srt/layers/sampler.py multinomial_with_seed
+sglang/srt/layers/sampler.py multinomial_with_seed _sample_from_probs _build_sampling_mask_output
 sglang/srt/managers/detokenizer_manager.py event_loop sock_recv
 sglang/srt/managers/load_snapshot.py shm_path_for
 sglang/srt/managers/mm_utils.py get_embedding_and_mask
@@ -111,7 +111,7 @@ sglang/srt/managers/scheduler_components/weight_updater.py check_weights _export
     _import_static_state
 sglang/srt/managers/tokenizer_control_mixin.py check_weights
 sglang/srt/managers/tokenizer_manager.py handle_loop init_model_config _tokenize_one_request
-    _send_batch_request _coalesce_streaming_chunks
+    _send_batch_request _coalesce_streaming_chunks _add_sampling_output_to_meta_info
 sglang/srt/mem_cache/prefill_plan.py _cut_grid
 sglang/srt/model_executor/model_runner.py init_routed_experts_capturer
 sglang/srt/model_executor/weight_checker.py _compute_checksum _hash_tensor _get_model
@@ -125,6 +125,7 @@ sglang/srt/models/qwen2_moe.py fused_gate_sigmoid_mul_add
 sglang/srt/models/qwen3_5.py _GDN_FUSED_QKVZBA_RATIOS fused_sigmoid_mul forward
     forward_prepare_fused_gate _apply_qk_norm
 sglang/srt/runtime_context.py get_buffer
+sglang/srt/sampling/sampling_mask_validation.py _validate_support_bound
 sglang/srt/state_capturer/base.py ALLOC_MEMORY_FUNCS
 sglang/srt/state_capturer/routed_experts.py _get_local_slice
 sglang/srt/utils/device.py get_free_cpu_memory

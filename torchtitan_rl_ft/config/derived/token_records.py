@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from torchtitan_rl_ft.config.derived.choices import choices_kind
 from torchtitan_rl_ft.config.derived.model_folder import model_folder
 from torchtitan_rl_ft.config.derived.routes import uses_engine_routes
 from torchtitan_rl_ft.models.size import read_dimensions
@@ -22,4 +23,7 @@ def needed_kinds(job: Resolved, model: Dimensions | None = None) -> list[RecordK
     model = model or read_dimensions(model_folder(job))
     if model and model.experts and uses_engine_routes(job.sections, model.experts):
         kinds.append(EngineRoutes.of(model.layers, model.experts))
+    choices = choices_kind(job.sections.rl, job.sections.rollout)
+    if choices is not None:
+        kinds.append(choices)
     return kinds

@@ -13,6 +13,7 @@ from __future__ import annotations
 import math
 from dataclasses import replace
 
+from torchtitan_rl_ft.config.derived.choices import choices_kind
 from torchtitan_rl_ft.config.derived.experts import DEGREE as EXPERT_DEGREE
 from torchtitan_rl_ft.config.derived.published import ITEM_BYTES
 from torchtitan_rl_ft.config.planning.context_degrees import DEGREE as CONTEXT_DEGREE
@@ -78,8 +79,13 @@ class Passes:
         self._layer = model.largest_layer(tensor, self._expert if self._expert > 1 else tensor)
         # FSDP has two records of TorchTitan's tied embedding (trainer/replica/shards.py).
         self._records = 1 + (model.tied_embeddings and not model.wrapped)
-        # After GSPO's extra pass of the output layer, FSDP leaves that to the micro-batch's end.
-        self._reduces_head_last = job.sections.rl.loss == "gspo"
+        # After an extra pass of the output layer for the samples' ratios, FSDP leaves that to the
+        # micro-batch's end.
+        rl = job.sections.rl
+        self._reduces_head_last = rl.loss == "gspo" or rl.max_sample_ratio > 0
+        # The labels hold an id and a probability for each choice, in up to three copies.
+        choices = choices_kind(rl, job.sections.rollout)
+        self._choices = 0 if choices is None else 3 * micro_batch * 8 * choices.most
 
     def on_cpu(self) -> dict[str, int]:
         """Peaks add up here, because the heap seldom shrinks."""
@@ -87,7 +93,8 @@ class Passes:
         logit = CPU_LOGIT_BYTES + CPU_ENTROPY_BYTES * bool(self._job.sections.rl.entropy_coef)
         logit += 4 * model.soft_cap
         found = {
-            "activations": self._tokens * (self._kept() + 2 * self.saved_by_layer()),
+            "activations": self._tokens * (self._kept() + 2 * self.saved_by_layer())
+            + self._choices,
             "loss": self._logits * logit + (0 if model.adapter else model.head * size),
         }
         if model.adapter:
@@ -103,7 +110,7 @@ class Passes:
         # The logits, their log-softmax, and the gradients of both, in float32.
         copies = 6 if job.sections.rl.entropy_coef else 4 + (job.sections.rollout.temperature != 1)
         if self._fused_loss:  # the logits, and their gradient in both precisions
-            copies = 2.5
+            copies = 2.5 + bool(self._choices)  # the choices' gradients are scattered into another
         copies += model.soft_cap  # it keeps the result of its tanh
         logits = 4 * self._logits
         loss = int(copies * logits) + (self._tensor > 1) * logits // self._tensor
@@ -120,7 +127,7 @@ class Passes:
         if job.get("parallelism.spmd_backend") != "spmd_types":
             gathered += 4 * self._head  # models/float32_head.py casts a DTensor
         hidden = (2 * size + 4) * model.dim  # before and after the last norm, and the gradient
-        activations = self._tokens * (self._kept() + hidden)
+        activations = self._tokens * (self._kept() + hidden) + self._choices
         return {"activations": activations, "loss": loss, "unsharded layers": gathered, GAPS: gaps}
 
     def in_layer(self) -> dict[str, int]:

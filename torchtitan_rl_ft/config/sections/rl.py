@@ -46,6 +46,7 @@ from torchtitan_rl_ft.config.sections.data import ALL_PROMPTS, HELD_OUT_PROMPTS,
 from torchtitan_rl_ft.config.sections.rollout import TOP_K
 
 _LOWER_CLIP = replace(ZERO_TO_ONE, rule="be between 0 and 1 (with cispo, 1 means no lower bound)")
+_RATIO_OR_OFF = Range(lambda x: x == 0 or x > 1, "be above 1, or be 0", "0 or > 1")
 
 _DEFAULTS = Source.DEFAULT, Source.DATA_DEFAULT, Source.ENVIRONMENT_DEFAULT
 
@@ -192,6 +193,16 @@ class RLSection:
     """Leave a token out of the policy loss once its probability has moved by more than this since
     the engine sampled it, in the direction of its advantage
     (docs/reference/updates.md#the-trust-region). Try 0.2 if an async run is unstable. 0: off."""
+
+    max_sample_ratio: Annotated[float, SHAPES_LEARNING, _RATIO_OR_OFF, MUTABLE] = 0.0
+    """Leave a response out of the policy loss if the geometric mean of its tokens' ratios between
+    the trainer's probability and the engine's is above this, or below its inverse
+    (docs/reference/corrections.md#masking-whole-samples). 0: off."""
+
+    score_centering: Annotated[bool, SHAPES_LEARNING, MUTABLE] = False
+    """Subtract from each token's gradient its mean over the tokens that the engine could have
+    sampled, which removes the drift that old or rounded weights cause
+    (docs/reference/corrections.md#score-centering)."""
 
     kl_coef: Annotated[NonNegativeFloat, SHAPES_LEARNING] = 0.0
     """Weight of the KL penalty against the reference model. 0: no reference model is loaded."""

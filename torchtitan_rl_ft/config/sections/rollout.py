@@ -83,6 +83,11 @@ def _dumps_in(mode: str) -> Automatic:
     return Automatic(DEFAULT_DUMPS, when(_MODE, mode), f"{_MODE} = {mode}")
 
 
+def decodes_greedily(temperature: float, top_k: int) -> bool:
+    """Whether SGLang takes the most likely token instead of sampling."""
+    return temperature < 1e-6 or top_k == 1
+
+
 @dataclass(kw_only=True, slots=True)
 class EngineGroup:
     """One `[[rollout.groups]]` table."""
@@ -259,10 +264,12 @@ class RolloutSection:
     """Sampling temperature. 0: greedy."""
 
     top_p: Annotated[float, UP_TO_ONE, SHAPES_SAMPLES] = 1.0
-    """Sample from the most likely tokens whose probabilities add up to this. 1: all tokens."""
+    """Sample from the most likely tokens whose probabilities add up to this. The loss then uses
+    only those tokens too (docs/reference/corrections.md). 1: all tokens."""
 
     top_k: Annotated[int, TOP_K, SHAPES_SAMPLES] = -1
-    """Sample from this many of the most likely tokens. -1: all tokens."""
+    """Sample from this many of the most likely tokens. The loss then uses only those tokens too.
+    -1: all tokens."""
 
     # An episode's response holds all replies and observations. The tiny model has 512 positions.
     max_response_tokens: Annotated[
@@ -338,6 +345,16 @@ class RolloutSection:
     def is_resident(self) -> bool:
         """Whether trainers and engines hold memory on the same devices at the same time."""
         return self.placement == "colocated" and not self.offload
+
+    @property
+    def is_greedy(self) -> bool:
+        return decodes_greedily(self.temperature, self.top_k)
+
+    @property
+    def truncating_keys(self) -> list[str]:
+        """The keys that keep training from sampling some tokens. Greedy decoding samples none."""
+        truncates = {"rollout.top_p": self.top_p < 1, "rollout.top_k": self.top_k != -1}
+        return [key for key, holds in truncates.items() if holds and not self.is_greedy]
 
     @property
     def stop_strings(self) -> list[str]:

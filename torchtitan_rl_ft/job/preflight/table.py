@@ -151,6 +151,8 @@ TABLE = (
     _keys("sizes:lengths"),
     _keys("learning:algorithm"),
     _keys("learning:optimizer"),
+    _keys("corrections:score_centering"),
+    _keys("corrections:reporting_engines"),
     _keys("observing:hidden_values", also=PREVIEW),
     _keys("learning:plug_ins", also=PREVIEW),
     _keys("model:model_directory", also=PREVIEW),

@@ -24,6 +24,7 @@ if __package__:
     from torchtitan_rl_ft.models.platform import (
         sglang_buffers,
         sglang_checksums,
+        sglang_choices,
         sglang_gate,
         sglang_invariance,
         sglang_keys,
@@ -41,6 +42,7 @@ if __package__:
 else:  # run by path, by an interpreter that may lack this package
     import sglang_buffers  # type: ignore[import-not-found]
     import sglang_checksums  # type: ignore[import-not-found]
+    import sglang_choices  # type: ignore[import-not-found]
     import sglang_gate  # type: ignore[import-not-found]
     import sglang_invariance  # type: ignore[import-not-found]
     import sglang_keys  # type: ignore[import-not-found]
@@ -91,6 +93,7 @@ def serve(argv: Sequence[str]) -> None:
             sglang_keys.require_key(api_key, admin_key)
         sglang_stages.collect_from_stages(args.pp_size)  # type: ignore[attr-defined]
         sglang_pulse.add_pulses()
+        sglang_choices.report_choices()
         add_images()
         correct_gemma4()
         sglang_routes.stream_routes()
@@ -198,6 +201,7 @@ elif __name__ == "__mp_main__":  # a scheduler that SGLang spawned
     sglang_invariance.complete_invariant_mode()
     sglang_nixl.provide_package()
     sglang_stages.report_from_stages()
+    sglang_choices.report_choices()
     add_images()
     correct_gemma4()
     sglang_routes.stream_routes()

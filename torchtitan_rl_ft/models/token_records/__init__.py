@@ -3,6 +3,7 @@
 The *record* of a token describes the forward pass that predicted it. Serving, the journal and the
 batch carry records as arrays, and know nothing of their meaning.
 
+    choices.py the tokens that an engine could have sampled instead
     kind.py    the base class of a kind of record
     kinds.py   the list of kinds
     rows.py    `Records`: those of one kind for some tokens

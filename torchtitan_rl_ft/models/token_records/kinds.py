@@ -7,10 +7,11 @@ from typing import Any
 
 import msgspec
 
+from torchtitan_rl_ft.models.token_records.choices import LikeliestTokens, TruncatedSet
 from torchtitan_rl_ft.models.token_records.kind import RecordKind
 from torchtitan_rl_ft.models.token_records.routes import EngineRoutes
 
-KINDS: list[type[RecordKind]] = [EngineRoutes]
+KINDS: list[type[RecordKind]] = [EngineRoutes, TruncatedSet, LikeliestTokens]
 
 
 def to_json(kinds: Iterable[RecordKind]) -> dict[str, dict[str, Any]]:

@@ -77,6 +77,11 @@ def unfit_settings(info: Mapping[str, Any], rollout: RolloutSection) -> str | No
         return f"would cut the longest responses short: start it with --context-length {needed}"
     if problem := small_cache(info, rollout):
         return problem
+    if rollout.truncating_keys and info.get("incremental_streaming_output") is False:
+        return (
+            "would report the tokens that top_k leaves only after a response: start it with "
+            "--incremental-streaming-output"
+        )
     reusing = [n for n in ("radix_cache", "overlap_schedule") if info.get(f"disable_{n}") is False]
     if reusing and rollout.pause_mode == "in_place":
         options = " and ".join(f"--disable-{name.replace('_', '-')}" for name in reusing)

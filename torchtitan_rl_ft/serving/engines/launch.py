@@ -391,6 +391,8 @@ class SGLangCommands:
                     "expandable_segments:True", "expandable_segments:False"
                 )
         env["SGLANG_RETURN_ORIGINAL_LOGPROB"] = "0"  # the trainer expects tempered log-probs
+        if group.role in ("prefill", "decode"):  # the first token's choices go with its KV cache
+            env["SGLANG_ENABLE_DISAGG_SAMPLING_MASK"] = "1"
         env.setdefault("SGLANG_LOGPROB_CHUNK_SIZE", str(SCORED_TOKENS))
         # How soon SGLang sees that the caller of a running request has gone (4 s by default).
         env.setdefault("SGLANG_REQUEST_STATE_WAIT_TIMEOUT", "1")

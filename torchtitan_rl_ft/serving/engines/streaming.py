@@ -40,6 +40,8 @@ class _Meta(TypedDict, total=False):
     cached_tokens: Any
     completion_tokens: Any
     output_token_logprobs: list[tuple[Any, Any, Any]] | None
+    output_token_sampling_logprobs: list[float | None]
+    output_sampling_mask_logprobs: list[bytes | list[tuple[float | None, int]]]
     weight_version: Any
     weight_versions: Any
     queue_time: Any

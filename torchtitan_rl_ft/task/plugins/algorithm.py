@@ -19,7 +19,8 @@ class TokenInputs(NamedTuple):
     Below, `r` is the token's probability under the policy in training, divided by its probability
     before the batch's first update. With `rl.clip_against = "engine"`, the divisor is the
     probability with which the engine sampled the token. With `rl.loss = "gspo"`, `r` is the
-    geometric mean over the sample's trained tokens.
+    geometric mean over the sample's trained tokens. With `rollout.top_p` or `rollout.top_k`, all
+    probabilities are normalized over the tokens that the engine could choose from.
 
     Attributes:
         logprob: The token's log-probability under the policy in training.
@@ -40,9 +41,10 @@ class TokenInputs(NamedTuple):
 class LossFunction(Protocol):
     """A function that computes the policy loss of each token. `rl.loss_function` names it.
 
-    The trainer does the rest: it applies `rl.trust_region`, corrects for the engine's
-    probabilities, adds the KL and entropy terms, masks the untrained tokens, and averages. Options
-    after the function's name, as in `file.py:name?beta=0.1`, become keyword arguments.
+    The trainer does the rest: it applies `rl.trust_region` and `rl.max_sample_ratio`, corrects for
+    the engine's probabilities, adds the KL and entropy terms, masks the untrained tokens, and
+    averages. Options after the function's name, as in `file.py:name?beta=0.1`, become keyword
+    arguments.
 
     Example:
         ```python

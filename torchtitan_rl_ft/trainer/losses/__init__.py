@@ -10,7 +10,8 @@ A user's loss needs no change here: see `rl.loss_function`. To add a built-in on
     objectives.py    the per-token losses
     own_loss.py      loads and tries a user's
     policy_loss.py   log-probs, ratios, the KL term, weights and statistics around them
-    entropy.py       the entropy with a gradient, for its bonus
+    entropy.py       log-probs and the entropy from one softmax
+    choices.py       the tokens that the engine could have sampled instead
     reference.py     the frozen reference policy of the KL term
     batching.py      splits a rank's samples into micro-batches (micro_batch.py)
     shapes.py        the lengths of micro-batches that attention and parallelism allow

@@ -14,6 +14,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from torchtitan_rl_ft.journal.records import SealedBatch
+from torchtitan_rl_ft.models.token_records.choices import ChoicesKind
 from torchtitan_rl_ft.models.token_records.routes import ROUTES
 from torchtitan_rl_ft.trainer.group_link import GroupLink
 from torchtitan_rl_ft.trainer.losses.micro_batch import MicroBatch
@@ -41,6 +42,7 @@ class MicroBatcher:
             It is set after a pass has run out of memory.
         link: Connects the ranks of the group. It is needed only for batches with routes, if the
             group has several data-parallel ranks.
+        choices: The record of each token's choices that the labels hold, if the loss needs one.
     """
 
     full_samples: int
@@ -51,6 +53,7 @@ class MicroBatcher:
     fixed: bool = False
     limit: int = 0
     link: GroupLink | None = None
+    choices: ChoicesKind | None = None
 
     def split(self, batch: SealedBatch, views: list[np.ndarray], rank: int) -> Iterator[MicroBatch]:
         """Return the micro-batches of one data-parallel rank, longest first.
@@ -99,7 +102,7 @@ class MicroBatcher:
                 assert self.link is not None
                 counts = self.link.gather(len(plan))
         plan = sorted(plan, key=size, reverse=True) + [[]] * (max(1, *counts) - len(plan))
-        return (pack(batch, branches, self.padded_length(size(branches))) for branches in plan)
+        return (pack(batch, each, self.padded_length(size(each)), self.choices) for each in plan)
 
     def padded_length(self, tokens: int) -> int:
         """Return the length of a padded micro-batch that holds `tokens` tokens."""

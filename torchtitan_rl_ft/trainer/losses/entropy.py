@@ -16,19 +16,26 @@ from torchtitan_rl_ft.trainer.titan import (
 )
 
 
-def logprobs_and_entropy(
-    logits_BSV: torch.Tensor, targets_BS: torch.Tensor, *, entropy_gradient: bool
-) -> tuple[torch.Tensor, torch.Tensor]:
-    """Both are float32 [B, S]. The entropy's gradient keeps another copy of the logits."""
-    every_BSV = _whole_vocabulary(logits_BSV).float().log_softmax(-1)
+def every_logprob(logits_BSV: torch.Tensor) -> torch.Tensor:
+    """Return the float32 log-probs of the whole vocabulary."""
+    return _whole_vocabulary(logits_BSV).float().log_softmax(-1)
+
+
+def target_logprobs(every_BSV: torch.Tensor, targets_BS: torch.Tensor) -> torch.Tensor:
+    """Return the log-prob of each target, or 0 where the target is IGNORE_INDEX."""
     losses = F.nll_loss(
         every_BSV.flatten(0, 1), targets_BS.flatten(), reduction="none", ignore_index=IGNORE_INDEX
     )
-    if entropy_gradient:
+    return -losses.view_as(targets_BS)
+
+
+def entropies(every_BSV: torch.Tensor, *, gradient: bool) -> torch.Tensor:
+    """Return the entropy at each position. Its gradient keeps another copy of the logits."""
+    if gradient:
         terms_BSV = every_BSV.exp() * every_BSV
     else:
         terms_BSV = every_BSV.detach().exp().mul_(every_BSV.detach())
-    return -losses.view_as(targets_BS), -terms_BSV.sum(-1)
+    return -terms_BSV.sum(-1)
 
 
 def _whole_vocabulary(logits_BSV: torch.Tensor) -> torch.Tensor:

@@ -12,10 +12,20 @@ from torchtitan_rl_ft.trainer.losses.recorder import Recorder
 
 
 def packed_logprobs(
-    model: Any, micro_batch: MicroBatch, labels_BAC: torch.Tensor, recorder: Recorder
+    model: Any,
+    micro_batch: MicroBatch,
+    labels_BAC: torch.Tensor,
+    recorder: Recorder,
+    *,
+    with_masses: bool = False,
 ) -> torch.Tensor:
-    """[A], and 0 for untrained tokens. The arithmetic is that of the training pass, so equal
-    weights give equal numbers, unless a compiler fuses the two passes differently."""
+    """Return the log-probs, [A], which are 0 for untrained tokens. `with_masses` returns both of
+    the recorder's numbers instead, [A, 2].
+
+    The arithmetic is that of the training pass, so equal weights give equal numbers, unless a
+    compiler fuses the two passes differently.
+    """
     with recorder.recording() as chunks:
         packed_loss(model, recorder, micro_batch, labels_BAC)
-    return torch.cat(chunks)[: labels_BAC.shape[1]]
+    recorded_A2 = torch.cat(chunks)[: labels_BAC.shape[1]]
+    return recorded_A2 if with_masses else recorded_A2[:, 0]

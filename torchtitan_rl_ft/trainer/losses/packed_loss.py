@@ -21,6 +21,7 @@ from torchtitan_rl_ft.models.platform.patching import patch
 from torchtitan_rl_ft.models.wrapper import WrappedDecoder
 from torchtitan_rl_ft.trainer.context_parallel.part import ContextPart, part_of
 from torchtitan_rl_ft.trainer.losses.micro_batch import (
+    SAMPLE_ENGINE_LOG_RATIO,
     SAMPLE_LOG_RATIO,
     WEIGHT,
     MicroBatch,
@@ -70,14 +71,12 @@ def packed_loss(
         own = chunked(hidden_BAD, labels_BAC.index_select(1, own_A))[0]
         return own - own.detach() + partial.complete(part, own_A, answers) if partial else own
 
-    if isinstance(loss, PolicyLoss) and loss.objective.sequence_level:
+    if isinstance(loss, PolicyLoss) and loss.needs_sample_ratios:
         # A sample can span chunks, so its ratio takes a pass of the output layer of its own.
-        with loss.recorder.recording() as logprobs:
+        with loss.recorder.recording() as recorded:
             run_head(loss.recorder, hidden_BAD.detach())
-        logprobs_A = F.pad(torch.cat(logprobs)[:answers], (0, 1))
-        labels_BAC[0, :, SAMPLE_LOG_RATIO] = _sample_log_ratios(
-            loss, logprobs_A, labels_BAC[0], [*micro_batch.answer_lengths, 1]
-        )
+        recorded_A2 = F.pad(torch.cat(recorded)[:answers], (0, 0, 0, 1))
+        _fill_sample_ratios(loss, recorded_A2, labels_BAC[0], [*micro_batch.answer_lengths, 1])
     return run_head(loss, hidden_BAD)
 
 
@@ -100,18 +99,33 @@ class _PartialLoss:
         """Add the other ranks' results, and return the micro-batch's loss. `own_A` has the places
         of this rank's log-probs among the micro-batch's `answers`."""
         values, stats, own = (torch.stack(each) for each in zip(*self._chunks, strict=True))
-        logprobs_A = own.new_zeros(answers + 1).index_copy_(0, own_A, own.flatten())
+        own = own.flatten(0, 2)  # a recorder has a further dimension
+        logprobs_A = own.new_zeros(answers + 1, *own.shape[1:]).index_copy_(0, own_A, own)
         value, stats, logprobs_A = part.sum(values.sum(), stats.sum(0), logprobs_A)
         self._loss.keep(stats, logprobs_A[None, :answers])
         return value
 
 
-def _sample_log_ratios(
-    loss: PolicyLoss, logprobs_A: torch.Tensor, labels_AC: torch.Tensor, lengths: list[int]
+def _fill_sample_ratios(
+    loss: PolicyLoss, recorded_A2: torch.Tensor, labels_AC: torch.Tensor, lengths: list[int]
+) -> None:
+    """Write the samples' mean log-ratios that `loss` needs into the labels."""
+    logprobs_A, log_mass_A = recorded_A2.unbind(-1)
+    current, old, engine = loss.policies(logprobs_A, labels_AC, log_mass_A)
+    if loss.objective.sequence_level:
+        labels_AC[:, SAMPLE_LOG_RATIO] = _sample_means(current - old, labels_AC, lengths)
+    if loss.config.max_sample_ratio > 0:
+        before_updates = old if loss.config.decoupled else current
+        means_A = _sample_means(before_updates - engine, labels_AC, lengths)
+        labels_AC[:, SAMPLE_ENGINE_LOG_RATIO] = means_A
+
+
+def _sample_means(
+    log_ratios_A: torch.Tensor, labels_AC: torch.Tensor, lengths: list[int]
 ) -> torch.Tensor:
-    """For each token, the mean of log pi - log mu over the trained tokens of its sample."""
+    """For each token, return the mean of `log_ratios_A` over the trained tokens of its sample. The
+    log-ratios of untrained tokens must be 0."""
     trained_A = labels_AC[:, WEIGHT] > 0
-    log_ratios_A = logprobs_A - loss.old_logprobs(logprobs_A, labels_AC)  # 0 where untrained
     lengths_N = to_device(torch.tensor(lengths), labels_AC.device)
     # Unlike index_add on a GPU, this sums in a fixed order, so that a rerun gives the same bits.
     sums_N, counts_N = (

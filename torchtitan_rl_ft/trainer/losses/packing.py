@@ -27,6 +27,7 @@ import torch
 from torchtitan_rl_ft.journal.records import SealedBatch
 from torchtitan_rl_ft.journal.views import common_prefix
 from torchtitan_rl_ft.models.images.tokens import find_images, rope_positions
+from torchtitan_rl_ft.models.token_records.choices import ChoicesKind
 from torchtitan_rl_ft.models.token_records.routes import ROUTES
 from torchtitan_rl_ft.trainer.losses.micro_batch import MicroBatch, token_labels
 from torchtitan_rl_ft.trainer.losses.sample_routes import equally_routed, packed_routes
@@ -79,7 +80,9 @@ def plan_micro_batches(
     return micro_batches
 
 
-def pack(batch: SealedBatch, branches: list[Branch], length: int) -> MicroBatch:
+def pack(
+    batch: SealedBatch, branches: list[Branch], length: int, choices: ChoicesKind | None = None
+) -> MicroBatch:
     """One micro-batch of `plan_micro_batches`, padded to `length`. Without branches it is padding
     only, and adds nothing to the loss."""
     tokens, offsets = batch.arrays["tokens"], batch.arrays["sample_offsets"].tolist()
@@ -108,7 +111,7 @@ def pack(batch: SealedBatch, branches: list[Branch], length: int) -> MicroBatch:
         positions_BS=torch.from_numpy(positions.reshape(1, -1)),
         ends_S=torch.from_numpy(ends),
         predictors_A=torch.from_numpy(np.concatenate(predictors)),
-        labels_BAC=torch.from_numpy(token_labels(batch, tokens_A)[None]),
+        labels_BAC=torch.from_numpy(token_labels(batch, tokens_A, choices)[None]),
         tokens_A=tokens_A,
         samples=np.array([b.sample for b in branches], np.int64),
         answer_lengths=[len(answer) for answer in targets[1:]],

@@ -11,7 +11,11 @@ Each token has up to four log-probs:
   with `decoupled`, the trainer's own before the batch's first update.
 * The *reference* log-prob comes from the frozen reference policy, or from the teacher.
 
-Dimension key: B = 1 micro-batch, A answer tokens, V vocabulary, C label channels
+All four are normalized over the whole vocabulary, which is how the KL terms and the checks of the
+engines use them. If sampling is truncated, the objective and its ratios use the first three
+normalized over the tokens that the engine could choose from (`choices.py`).
+
+Dimension key: B = 1 micro-batch, A answer tokens, V vocabulary, W choices, C label channels
 (`micro_batch.py`). A per-token tensor without a suffix has the shape [B, A].
 
 A job uses `decoupled` by default, and so clips against the trainer's own log-probs. Against a
@@ -23,20 +27,25 @@ region is off by default, because the tiny model gained 11 % less reward with it
 from __future__ import annotations
 
 import contextlib
+import math
 from collections.abc import Generator
 from dataclasses import dataclass
 from enum import IntEnum
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 
 from torchtitan_rl_ft.task.plugins.algorithm import TokenInputs
-from torchtitan_rl_ft.trainer.losses.entropy import logprobs_and_entropy
+from torchtitan_rl_ft.trainer.losses.choices import Choices
+from torchtitan_rl_ft.trainer.losses.entropy import entropies, every_logprob, target_logprobs
 from torchtitan_rl_ft.trainer.losses.micro_batch import (
     ADVANTAGE,
+    INFERENCE_LOG_MASS,
     INFERENCE_LOGPROB,
+    OLD_LOG_MASS,
     OLD_LOGPROB,
     REFERENCE_LOGPROB,
+    SAMPLE_ENGINE_LOG_RATIO,
     SAMPLE_LOG_RATIO,
     TARGET,
     WEIGHT,
@@ -72,6 +81,7 @@ class Stat(IntEnum):
         KL: The estimate of the KL divergence to the reference policy or the teacher.
         ENTROPY: The entropy of the policy.
         MASKED: The number of tokens outside the trust region.
+        SAMPLE_MASKED: The number of tokens whose sample is too far from the engine's policy.
     """
 
     TOKENS = 0
@@ -81,6 +91,15 @@ class Stat(IntEnum):
     KL = 4
     ENTROPY = 5
     MASKED = 6
+    SAMPLE_MASKED = 7
+
+
+class Policies(NamedTuple):
+    """The log-probs of the same tokens under three policies. Only the first has a gradient."""
+
+    trainer: torch.Tensor
+    old: torch.Tensor
+    inference: torch.Tensor
 
 
 class PolicyLoss(RecordingLoss):
@@ -94,7 +113,7 @@ class PolicyLoss(RecordingLoss):
 
     With a teacher, the labels' reference channel holds the teacher's log-probs, which change the
     advantages. A sequence-level objective reads each sample's mean log-ratio from the channel
-    SAMPLE_LOG_RATIO, which `packed_loss` fills.
+    SAMPLE_LOG_RATIO, and the sample mask from SAMPLE_ENGINE_LOG_RATIO. `packed_loss` fills both.
     """
 
     @dataclass(kw_only=True, slots=True)
@@ -120,6 +139,15 @@ class PolicyLoss(RecordingLoss):
         """A token's objective is masked out once its probability has moved this far from the
         engine's, in the direction of its advantage (arXiv 2602.04879). 0 turns the mask off."""
 
+        max_sample_ratio: float = 0.0
+        """A sample's objective is masked out if the geometric mean of its tokens' ratios to the
+        engine is above this, or below its inverse. 0 turns the mask off."""
+
+        score_centering: bool = False
+        """Subtract from each token's gradient its mean over the tokens that the engine could have
+        sampled instead (arXiv 2609.20807). It needs one update per batch, and an objective that
+        is linear in the advantage."""
+
         kl_coef: float = 0.0
         """Weight of the KL term to the reference policy."""
 
@@ -142,6 +170,9 @@ class PolicyLoss(RecordingLoss):
         """The sampling temperature. The logits are divided by it, as they were for the engine's
         log-probs."""
 
+        truncated: bool = False
+        """Whether a token's choices are the only tokens that the engine could have sampled."""
+
         on_policy: bool = False
         """Whether the batch was sampled from the weights that are being trained. A log-ratio to the
         engine below ROUNDING then counts as 0, so that the gradient does not depend on how the
@@ -160,10 +191,15 @@ class PolicyLoss(RecordingLoss):
         # TorchTitan compiles `fn`. Its type expects one loss tensor, whereas ours returns three.
         self.fn = self._token_losses  # type: ignore[assignment]
         self._maybe_compile(compile_config)
-        self.recorder = Recorder(config.temperature, compile_config)
+        self.recorder = Recorder(config.temperature, compile_config, truncated=config.truncated)
         self._stats: torch.Tensor | None = None
         self._logprobs: list[torch.Tensor] = []
         self._watched: list[torch.Tensor] | None = None
+
+    @property
+    def needs_sample_ratios(self) -> bool:
+        """Whether the labels must hold mean log-ratios over whole samples."""
+        return self.objective.sequence_level or self.config.max_sample_ratio > 0
 
     def compute(self, pred: torch.Tensor, labels: torch.Tensor) -> tuple[torch.Tensor, ...]:
         """Return the loss, the statistics and the trainer's log-probs for one chunk of logits,
@@ -218,17 +254,28 @@ class PolicyLoss(RecordingLoss):
         self._stats = None
         self._logprobs = []
 
-    def old_logprobs(self, trainer_logprobs: torch.Tensor, labels: torch.Tensor) -> torch.Tensor:
-        """Return the log-probs in the denominator of the importance ratio.
+    def policies(
+        self, logprobs: torch.Tensor, labels: torch.Tensor, log_mass: torch.Tensor | None = None
+    ) -> Policies:
+        """Return the trainer's `logprobs` with the old and the inference log-probs of the labels.
 
-        Where the labels hold none, the result is `trainer_logprobs` without a gradient, so the
-        ratio is 1. That applies to untrained tokens and, with `decoupled`, to a batch's first
-        update.
+        Where the labels hold none, the trainer's stand in without a gradient, so the ratio is 1.
+        That applies to untrained tokens, whose loss thus stays finite, and to the old log-probs of
+        a batch's first update.
+
+        With the trainer's `log_mass` of each token's choices, all three are normalized over those.
         """
-        channel = OLD_LOGPROB if self.config.decoupled else INFERENCE_LOGPROB
-        stored = labels[..., channel]
-        is_known = (labels[..., WEIGHT] > 0) & ~stored.isnan()
-        return torch.where(is_known, stored, trainer_logprobs.detach())
+        old, inference = labels[..., OLD_LOGPROB], labels[..., INFERENCE_LOGPROB]
+        if log_mass is not None and self.config.truncated:
+            logprobs = logprobs - log_mass
+            old = old - labels[..., OLD_LOG_MASS]
+            inference = inference - labels[..., INFERENCE_LOG_MASS]
+        trained = labels[..., WEIGHT] > 0
+        inference = torch.where(trained, inference, logprobs.detach())
+        if not self.config.decoupled:
+            return Policies(logprobs, inference, inference)
+        old = torch.where(trained & ~old.isnan(), old, logprobs.detach())
+        return Policies(logprobs, old, inference)
 
     def _without_rounding(self, log_ratio: torch.Tensor) -> torch.Tensor:
         """In on-policy training, set the log-ratios that rounding alone explains to exactly 0, but
@@ -284,6 +331,58 @@ class PolicyLoss(RecordingLoss):
         k3 = log_ratio.exp() - log_ratio - 1
         return scale * k3
 
+    def _objective(
+        self, policies: Policies, advantages: torch.Tensor, sample_log_ratio: torch.Tensor
+    ) -> tuple[torch.Tensor, TokenInputs, torch.Tensor]:
+        """Apply the objective to each token, and correct it for the difference between the
+        trainer's policy and the engine's.
+
+        Returns:
+            The losses, the objective's inputs, and the importance ratios before any limit.
+        """
+        config = self.config
+        if self.objective.sequence_level:
+            # Each token gets the value of its sample's mean log-ratio, but the gradient of its own
+            # log-prob (arXiv 2507.18071, eq. 14). The trained tokens of a sample have equal
+            # weights, so their sum has the gradient of that mean.
+            log_ratio = sample_log_ratio + (policies.trainer - policies.trainer.detach())
+        else:
+            log_ratio = policies.trainer - policies.old
+        if not config.decoupled:
+            log_ratio = self._without_rounding(log_ratio)
+        ratio = log_ratio.clamp(-MAX_LOG_RATIO, MAX_LOG_RATIO).exp()
+        inputs = TokenInputs(
+            logprob=policies.trainer,
+            advantage=advantages,
+            ratio=ratio.clamp(max=config.ratio_cap),
+            clipped_ratio=ratio.clamp(1 - config.clip_ratio_low, 1 + config.clip_ratio_high),
+            engine_logprob=policies.inference,
+        )
+        losses = self.objective.token_loss(inputs)
+        if config.decoupled:
+            importance_weights = self._without_rounding(policies.old - policies.inference).exp()
+            losses = losses * importance_weights.clamp(max=config.ratio_cap)
+        return losses, inputs, ratio
+
+    def _drift(
+        self, choices: Choices, logprobs_BAW: torch.Tensor, advantages: torch.Tensor
+    ) -> torch.Tensor:
+        """Return zeros with the gradient that each token's objective would have on average, if the
+        engine sampled the token again and its advantage stayed the same.
+
+        That mean is 0 if the engine has the trainer's policy, or if no importance weight reaches a
+        limit. Otherwise it moves the trainer toward the engine or away from it, whatever the token
+        has to do with the reward. Score centering subtracts it.
+        """
+        if not self.config.truncated:
+            choices, logprobs_BAW = choices.with_rest(logprobs_BAW)
+        inference_BAW = choices.engine_logprobs
+        old_BAW = logprobs_BAW.detach() if self.config.decoupled else inference_BAW
+        policies = Policies(logprobs_BAW, old_BAW, inference_BAW)
+        losses_BAW, _, _ = self._objective(policies, advantages[..., None], old_BAW.new_zeros(()))
+        mean = (choices.shares * losses_BAW).sum(-1)
+        return mean - mean.detach()
+
     def _token_losses(
         self, logits_BAV: torch.Tensor, labels_BAC: torch.Tensor
     ) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
@@ -298,14 +397,12 @@ class PolicyLoss(RecordingLoss):
             trainer's log-probs, which are 0 for untrained tokens.
         """
         config = self.config
-        tempered_BAV = tempered(logits_BAV, config.temperature)
-        target_ids = labels_BAC[..., TARGET].long()
         loss_weights = labels_BAC[..., WEIGHT]
         advantages = labels_BAC[..., ADVANTAGE]
 
-        trainer_logprobs, entropy = logprobs_and_entropy(
-            tempered_BAV, target_ids, entropy_gradient=config.entropy_coef > 0
-        )
+        every_BAV = every_logprob(tempered(logits_BAV, config.temperature))
+        trainer_logprobs = target_logprobs(every_BAV, labels_BAC[..., TARGET].long())
+        entropy = entropies(every_BAV, gradient=config.entropy_coef > 0)
         trained = loss_weights > 0
         kl = torch.zeros_like(trainer_logprobs)
 
@@ -319,70 +416,55 @@ class PolicyLoss(RecordingLoss):
             else:
                 advantages = advantages + teacher_advantages
 
-        # Compute the importance ratio. For an untrained token, the trainer's own log-prob stands in
-        # for the engine's. Its loss thus stays finite, and its weight of 0 cancels it.
-        inference_logprobs = torch.where(
-            trained, labels_BAC[..., INFERENCE_LOGPROB], trainer_logprobs.detach()
-        )
-        old_logprobs = self.old_logprobs(trainer_logprobs, labels_BAC)
-        if self.objective.sequence_level:
-            # Each token gets the value of its sample's mean log-ratio, but the gradient of its own
-            # log-prob (arXiv 2507.18071, eq. 14). The trained tokens of a sample have equal
-            # weights, so their sum has the gradient of that mean.
-            sample_log_ratio = labels_BAC[..., SAMPLE_LOG_RATIO]
-            log_ratio = sample_log_ratio + (trainer_logprobs - trainer_logprobs.detach())
-        else:
-            log_ratio = trainer_logprobs - old_logprobs
-        if config.decoupled:
-            inference_log_ratio = old_logprobs - inference_logprobs
-        else:
-            inference_log_ratio = trainer_logprobs - inference_logprobs
-            log_ratio = self._without_rounding(log_ratio)
-        ratio = log_ratio.clamp(-MAX_LOG_RATIO, MAX_LOG_RATIO).exp()
-        capped_ratio = ratio.clamp(max=config.ratio_cap)
-        clipped_ratio = ratio.clamp(1 - config.clip_ratio_low, 1 + config.clip_ratio_high)
+        whole = sampled = self.policies(trainer_logprobs, labels_BAC)
+        drift = None
+        choices = Choices.of(labels_BAC)
+        if choices is not None:
+            logprobs_BAW = every_BAV.gather(-1, choices.ids)
+            if config.truncated:
+                log_mass = choices.log_mass(logprobs_BAW, trainer_logprobs)
+                sampled = self.policies(trainer_logprobs, labels_BAC, log_mass)
+                logprobs_BAW = logprobs_BAW - log_mass[..., None]
+            if config.score_centering:
+                drift = self._drift(choices, logprobs_BAW, advantages)
 
-        # Apply the objective, and then correct it for the difference between the trainer's policy
-        # and the engine's.
-        token_losses = self.objective.token_loss(
-            TokenInputs(
-                logprob=trainer_logprobs,
-                advantage=advantages,
-                ratio=capped_ratio,
-                clipped_ratio=clipped_ratio,
-                engine_logprob=inference_logprobs,
-            )
-        )
-        outside_trust_region = torch.zeros_like(trained)
+        sample_log_ratio = labels_BAC[..., SAMPLE_LOG_RATIO]
+        token_losses, inputs, ratio = self._objective(sampled, advantages, sample_log_ratio)
+        if drift is not None:
+            token_losses = token_losses - drift
+        outside_trust_region = in_far_sample = torch.zeros_like(trained)
         if config.trust_region > 0:
             direction = advantages.sign()
-            probability_change = trainer_logprobs.exp() - inference_logprobs.exp()
+            probability_change = sampled.trainer.exp() - sampled.inference.exp()
             outside_trust_region = direction * probability_change > config.trust_region
             token_losses = token_losses * ~outside_trust_region
-        if config.decoupled:
-            importance_weights = self._without_rounding(inference_log_ratio).exp()
-            token_losses = token_losses * importance_weights.clamp(max=config.ratio_cap)
+        if config.max_sample_ratio > 0:
+            distance = labels_BAC[..., SAMPLE_ENGINE_LOG_RATIO].abs()
+            in_far_sample = distance > math.log(config.max_sample_ratio)
+            token_losses = token_losses * ~in_far_sample
 
         if config.entropy_coef > 0:
             token_losses = token_losses - config.entropy_coef * entropy
         if config.kl_coef > 0:
             reference_logprobs = labels_BAC[..., REFERENCE_LOGPROB]
             reference_log_ratio = torch.where(trained, reference_logprobs - trainer_logprobs, 0.0)
-            kl = self._kl_to_reference(reference_log_ratio, trainer_logprobs - inference_logprobs)
+            kl = self._kl_to_reference(reference_log_ratio, trainer_logprobs - whole.inference)
             token_losses = token_losses + config.kl_coef * kl
         loss = (token_losses * loss_weights).sum()
 
         with torch.no_grad():
+            before_updates = whole.old if config.decoupled else trainer_logprobs
             # The statistics are stacked in the order of `Stat`.
             token_stats = torch.stack(
                 [
-                    torch.ones_like(capped_ratio),
-                    inference_log_ratio.abs(),
-                    capped_ratio,
-                    (ratio != clipped_ratio).to(capped_ratio.dtype),
+                    torch.ones_like(ratio),
+                    (before_updates - whole.inference).abs(),
+                    inputs.ratio,
+                    (ratio != inputs.clipped_ratio).to(ratio.dtype),
                     kl,
                     entropy,
-                    outside_trust_region.to(capped_ratio.dtype),
+                    outside_trust_region.to(ratio.dtype),
+                    in_far_sample.to(ratio.dtype),
                 ]
             )
             stats = torch.where(trained, token_stats, 0.0).double().sum(dim=(1, 2))

@@ -9,6 +9,8 @@ from typing import Any, override
 
 import torch
 
+from torchtitan_rl_ft.trainer.losses.choices import Choices
+from torchtitan_rl_ft.trainer.losses.entropy import every_logprob, target_logprobs
 from torchtitan_rl_ft.trainer.losses.micro_batch import TARGET, WEIGHT
 from torchtitan_rl_ft.trainer.titan import BaseLoss, CompileConfig, compute_logprobs
 
@@ -43,12 +45,20 @@ class RecordingLoss(BaseLoss):
 
 
 class Recorder(RecordingLoss):
-    """A loss of 0 that keeps the log-probs of each chunk. Those of untrained tokens are 0."""
+    """A loss of 0 that keeps two numbers for each token of each chunk, [A, 2].
+
+    They are the token's log-prob and, if sampling is `truncated`, the log of the probability of its
+    choices. Both are 0 for untrained tokens.
+    """
 
     def __init__(
-        self, temperature: float = 1.0, compile_config: CompileConfig | None = None
+        self,
+        temperature: float = 1.0,
+        compile_config: CompileConfig | None = None,
+        *,
+        truncated: bool = False,
     ) -> None:
-        self._temperature = temperature
+        self._temperature, self._truncated = temperature, truncated
         self._chunks: list[torch.Tensor] = []
         self.fn = self._logprobs
         self._maybe_compile(compile_config)
@@ -68,6 +78,14 @@ class Recorder(RecordingLoss):
         self._chunks.append(logprobs[0])
 
     def _logprobs(self, pred: torch.Tensor, labels: torch.Tensor) -> torch.Tensor:
-        logits = tempered(pred, self._temperature)
-        logprobs: Any = compute_logprobs(logits, labels[..., TARGET].long())
-        return torch.where(labels[..., WEIGHT] > 0, logprobs, 0.0)
+        logits, targets = tempered(pred, self._temperature), labels[..., TARGET].long()
+        choices = Choices.of(labels) if self._truncated else None
+        if choices is None:
+            logprobs: Any = compute_logprobs(logits, targets)
+            log_mass = torch.zeros_like(logprobs)
+        else:
+            every = every_logprob(logits)
+            logprobs = target_logprobs(every, targets)
+            log_mass = choices.log_mass(every.gather(-1, choices.ids), logprobs)
+        trained = labels[..., WEIGHT, None] > 0
+        return torch.where(trained, torch.stack([logprobs, log_mass], -1), 0.0)

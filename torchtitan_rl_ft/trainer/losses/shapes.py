@@ -8,13 +8,16 @@ from typing import Any
 
 from torchtitan_rl_ft.models.platform import torchtitan_cpu
 from torchtitan_rl_ft.models.platform.packed_attention import length_multiple
+from torchtitan_rl_ft.models.token_records.choices import ChoicesKind
 from torchtitan_rl_ft.trainer.losses.batching import MicroBatcher
 from torchtitan_rl_ft.trainer.titan import ParallelDims, Trainer
 
 logger = logging.getLogger(__name__)
 
 
-def build_batcher(config: Trainer.Config, model_config: Any, dims: ParallelDims) -> MicroBatcher:
+def build_batcher(
+    config: Trainer.Config, model_config: Any, dims: ParallelDims, choices: ChoicesKind | None
+) -> MicroBatcher:
     if not config.training.disable_cuda_graphs:
         logger.warning("CUDA graphs are not used, because the shapes of micro-batches vary")
     block = length_multiple(model_config.first_attention.inner_attention)
@@ -29,4 +32,5 @@ def build_batcher(config: Trainer.Config, model_config: Any, dims: ParallelDims)
         fill=not torchtitan_cpu.needed(),
         # Asynchronous tensor parallelism keeps the one shape that it has in TorchTitan.
         fixed=dims.tp_enabled and config.compile.enable_async_tensor_parallel,
+        choices=choices,
     )

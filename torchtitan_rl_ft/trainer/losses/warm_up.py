@@ -8,7 +8,7 @@ import numpy as np
 import torch
 
 from torchtitan_rl_ft.trainer.losses.batching import MicroBatcher
-from torchtitan_rl_ft.trainer.losses.micro_batch import CHANNELS, MicroBatch
+from torchtitan_rl_ft.trainer.losses.micro_batch import MicroBatch, label_channels
 
 
 def tuning_length(batcher: MicroBatcher) -> int:
@@ -25,13 +25,13 @@ def warm_up_micro_batches(batcher: MicroBatcher, longest: int | None) -> Iterato
 
     Kernels are tuned for the first length. The second compiles whatever does not hold for both.
     """
-    shortest = batcher.padded_length(0)
+    shortest, channels = batcher.padded_length(0), label_channels(batcher.choices)
     if longest is not None and not batcher.fixed:
-        yield _dummy(batcher.padded_length(max(longest, shortest + 1)))
-    yield _dummy(shortest)
+        yield _dummy(batcher.padded_length(max(longest, shortest + 1)), channels)
+    yield _dummy(shortest, channels)
 
 
-def _dummy(length: int) -> MicroBatch:
+def _dummy(length: int, channels: int) -> MicroBatch:
     """One sample of zeros, half of it an answer without weight."""
     answers = length // 2
     return MicroBatch(
@@ -39,7 +39,7 @@ def _dummy(length: int) -> MicroBatch:
         positions_BS=torch.zeros(1, length, dtype=torch.int64),
         ends_S=torch.full((length,), length),
         predictors_A=torch.arange(answers),
-        labels_BAC=torch.zeros(1, answers, CHANNELS),
+        labels_BAC=torch.zeros(1, answers, channels),
         tokens_A=np.zeros(0, np.int64),
         samples=np.zeros(0, np.int64),
         answer_lengths=[answers],

@@ -39,7 +39,12 @@ from torchtitan_rl_ft.trainer.guards.fingerprints import (
 from torchtitan_rl_ft.trainer.guards.numeric import Comparison, NumericGuards
 from torchtitan_rl_ft.trainer.guards.state_check import StateCheck
 from torchtitan_rl_ft.trainer.losses.batching import MicroBatcher
-from torchtitan_rl_ft.trainer.losses.micro_batch import OLD_LOGPROB, WEIGHT, MicroBatch
+from torchtitan_rl_ft.trainer.losses.micro_batch import (
+    OLD_LOG_MASS,
+    OLD_LOGPROB,
+    WEIGHT,
+    MicroBatch,
+)
 from torchtitan_rl_ft.trainer.losses.policy_loss import PolicyLoss
 from torchtitan_rl_ft.trainer.losses.skipping import without_gradient
 from torchtitan_rl_ft.trainer.model import Model
@@ -68,8 +73,9 @@ class Update:
         index: The update's position in the batch, from 0.
         last: Whether it is the batch's last update.
         weight: The fraction of the batch's loss weight that this update's samples have.
-        old_logprobs: Each token's log-prob before the batch's first update, [T]. It is None in the
-            first update, where the current log-probs are the old ones.
+        old_logprobs: Each token's log-prob before the batch's first update, and the log of the
+            probability of its choices, [T, 2]. It is None in the first update, where the current
+            log-probs are the old ones.
         routes: The experts that gave those old log-probs, if the trainer replays its own.
     """
 
@@ -88,9 +94,8 @@ class Update:
         the loss is a mean over this update's samples, and add their old log-probs."""
         micro_batch.labels_BAC[..., WEIGHT] /= self.weight
         if self.old_logprobs is not None:
-            micro_batch.labels_BAC[0, :, OLD_LOGPROB] = torch.from_numpy(
-                self.old_logprobs[micro_batch.tokens_A]
-            )
+            old_A2 = torch.from_numpy(self.old_logprobs[micro_batch.tokens_A])
+            micro_batch.labels_BAC[0, :, [OLD_LOGPROB, OLD_LOG_MASS]] = old_A2
 
 
 WHOLE_BATCH = Update()

@@ -70,6 +70,7 @@ def step_metrics(
         "ratio/mean": float(mean[Stat.RATIO]),
         "ratio/clipped": float(mean[Stat.CLIPPED]),
         "trust_region/masked": float(mean[Stat.MASKED]),
+        "sample_ratio/masked": float(mean[Stat.SAMPLE_MASKED]),
         "kl/mean": float(mean[Stat.KL]),
         "entropy/mean": float(mean[Stat.ENTROPY]),
         "trained_tokens": float(tokens + trained_tokens(work.batch)[work.skipped].sum()),

@@ -79,7 +79,7 @@ class Updates:
         part = replace(part, update=update)
 
         def run(micro_batch: MicroBatch) -> list[torch.Tensor]:
-            logprobs = attempt.model.logprobs(micro_batch)
+            logprobs = attempt.model.logprobs(micro_batch, with_masses=True)
             return [logprobs] if replay is None else [logprobs, replay.routers.take()]
 
         for micro_batch, (logprobs, *chosen) in attempt.run_micro_batches(
@@ -101,7 +101,7 @@ class Updates:
 def split(work: Work, count: int) -> list[Work]:
     """The work of each update. It depends on the batch alone, not on the groups or ranks."""
     batch, parts = work.batch, []
-    old = np.zeros(batch.n_tokens, np.float32)
+    old = np.zeros((batch.n_tokens, 2), np.float32)
     spans = _spans(batch, count)
     for index, span in enumerate(spans):
         update = Update(

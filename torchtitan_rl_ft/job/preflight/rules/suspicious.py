@@ -44,13 +44,6 @@ def _learning(job: CheckedJob) -> Iterator[Finding]:
             "training.dtype",
             "optimizer.lr",
         )
-    for path, whole in (("rollout.top_p", 1), ("rollout.top_k", -1)):
-        if job.resolved.get(path) != whole and debug_mode(sections.rollout) is DebugMode.NONE:
-            yield job.warning(
-                "sampling is truncated and the loss does not correct for it, which biases the "
-                f"gradient; {whole} samples from all tokens",
-                path,
-            )
     if sections.rl.mode == "sync" and sections.rl.max_policy_age > 0:
         yield job.warning(
             "sync mode trains only on the newest policy's samples and ignores max_policy_age",
