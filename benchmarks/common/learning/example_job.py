@@ -124,7 +124,8 @@ class _Driver:
         if kind == Kind.SEAL:
             self._tokens[line["step"]] = data["tokens"]
         elif kind == Kind.EVAL and data.get("accuracy") is not None:
-            evaluation = Evaluation(line["step"], at_s, round(data["accuracy"], 6))
+            accuracy = round(data["accuracy"], 6)
+            evaluation = Evaluation(line["step"], at_s, accuracy, data.get("reward"))
             self.evaluations.setdefault(evaluation.step, evaluation)
         elif kind == Kind.CHAOS and line.get("phase") == "inject":
             self._victims[ProcessId(data["pid"], data["start_time"])] = Kill(data["subject"], at_s)

@@ -29,9 +29,14 @@ def late_grpo(tokens: TokenInputs) -> torch.Tensor:
     """The default loss, in a trainer that is slower than its engines on any machine."""
     from torchtitan_rl_ft.trainer.losses.objectives import grpo
 
+    wait_for_rollout()
+    return grpo(tokens)
+
+
+def wait_for_rollout() -> None:
+    """In a trainer, wait until rollout is as many steps ahead as the job allows."""
     while RUN_ENV in os.environ and _progress().rollout_can_advance():
         time.sleep(0.02)
-    return grpo(tokens)
 
 
 class _Progress:

@@ -33,6 +33,7 @@ class Evaluation(msgspec.Struct):
     step: int
     at_s: float
     accuracy: float
+    reward: float | None = None
 
 
 class Kill(msgspec.Struct):

@@ -1,0 +1,1 @@
+"""What the corrections for the engines' sampling gain on a pretrained model."""
