@@ -130,6 +130,20 @@ def test_each_kind_of_state_gives_the_scripts_own_result(project, workers):
     assert found == own and len(own) == 14 and own["library_state"] == 0.333
 
 
+def test_a_script_may_have_closed_its_standard_input_and_output(project):
+    script = """
+        import json, os, subprocess
+        def runs_a_program(prompt, response):
+            print("text", flush=True)
+            return subprocess.run("cat && echo text", shell=True).returncode == 0
+        output = open(os.dup(1), "w")
+        os.close(0), os.close(1)
+        print(json.dumps(scores([runs_a_program], rl__reward_workers=2)), file=output)
+        output.flush()
+    """
+    assert project.script(script) == {"runs_a_program": 1}
+
+
 def test_an_async_client_that_a_notebook_has_used_connects_again(project):
     script = """
         import asyncio, httpx

@@ -1,7 +1,9 @@
-"""The limit on open files. The usual 1,024 is too low for a connection per request in flight."""
+"""Prepares this process's descriptors. The usual limit of 1,024 is too low for a connection per
+request in flight."""
 
 from __future__ import annotations
 
+import os
 import resource
 
 ENOUGH = 1 << 20
@@ -15,3 +17,13 @@ def raise_limit() -> int:
         soft = min(hard, ENOUGH)
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
     return soft
+
+
+def fill_standard() -> None:
+    """Open /dev/null as each standard stream that is closed. The next socket would otherwise get
+    its number, and forks and subprocesses would take that socket for the stream."""
+    nothing = os.open(os.devnull, os.O_RDWR)
+    while nothing <= 2:
+        os.set_inheritable(nothing, True)
+        nothing = os.dup(nothing)
+    os.close(nothing)

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from torchtitan_rl_ft.base.exit_codes import ExitCode, Transient
+from torchtitan_rl_ft.base.host import open_files
 from torchtitan_rl_ft.base.host.caller import JobState
 from torchtitan_rl_ft.base.run_folder import is_supervised
 from torchtitan_rl_ft.cli import dispatch
@@ -53,6 +54,7 @@ def call(
     file = None if config_file is None else os.fspath(config_file)
     with contextlib.ExitStack() as stack:
         with _preparing:
+            open_files.fill_standard()
             given = Overrides(overrides)
             if file is None and not given.values:
                 raise ConfigError(
