@@ -19,6 +19,7 @@ from torchtitan_rl_ft.journal.samples import Sample
 from torchtitan_rl_ft.journal.views import prefix_views
 from torchtitan_rl_ft.rollout.observations import MAX_FUTILE_REQUESTS
 from torchtitan_rl_ft.task.chat.codec import Codec
+from torchtitan_rl_ft.task.chat.contexts import Contexts
 from torchtitan_rl_ft.trainer.losses.packing import pack, plan_micro_batches
 
 QWEN = (Path(__file__).parents[2] / "benchmarks/episodes/thinking.jinja").read_text()
@@ -212,6 +213,18 @@ async def test_an_agent_shortens_requests_that_are_too_long_also_in_a_replay(tmp
     for line in transcripts(job):
         assert (line["outcome"], line["recoveries"], line["restarts"]) == ("done", 1, 0)
         assert line["refused_requests"] == len(errors) / 4 > MAX_FUTILE_REQUESTS + 2
+
+
+async def test_an_episode_does_not_keep_the_requests_that_it_has_refused(tmp_path, monkeypatch):
+    text, kept = Contexts.text, []
+
+    def noting(contexts, *request):
+        kept.append(len(repr(contexts._cache)))
+        return text(contexts, *request)
+
+    monkeypatch.setattr(Contexts, "text", noting)
+    await first_transcript(job_of(tmp_path, "insists"))
+    assert len(kept) > MAX_FUTILE_REQUESTS and max(kept) < 2000  # the length of one request
 
 
 async def test_invented_call_ids_beside_ignored_text_are_no_difference(tmp_path):

@@ -150,11 +150,15 @@ def _context(
 ) -> Sequence[int]:
     """Return the tokens of a request in the conversation that `opening` has begun."""
     text = state.contexts.text(messages, opening.tools, opening.arguments)
-    if refuses:
-        _require_few_chars(len(text), limit)
-    ids = state.contexts.encode(text[: limit * MAX_TOKEN_CHARS] if state.serves else text)
-    if refuses and len(ids) >= limit:
-        raise TooLong(len(ids), limit)
+    try:
+        if refuses:
+            _require_few_chars(len(text), limit)
+        ids = state.contexts.encode(text[: limit * MAX_TOKEN_CHARS] if state.serves else text)
+        if refuses and len(ids) >= limit:
+            raise TooLong(len(ids), limit)
+    except TooLong:  # an agent may send its history again for each message that it drops
+        state.contexts.forget_messages()
+        raise
     return ids
 
 

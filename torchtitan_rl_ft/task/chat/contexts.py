@@ -40,6 +40,10 @@ class Contexts:
         messages afterwards. Raises ValueError if the template refuses them."""
         return self._chat.render(self._prompt, messages, tools, arguments, self._cache)
 
+    def forget_messages(self) -> None:
+        """Stop keeping the messages of earlier requests alive. Escaped texts stay cached."""
+        self._cache = {key: found for key, found in self._cache.items() if isinstance(key[1], str)}
+
     def encode(self, text: str) -> array[int]:
         """Tokenize a result of the method `text`."""
         quoter, ids = self._chat.quoter, array("i")
