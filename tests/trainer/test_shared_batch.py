@@ -59,9 +59,10 @@ from unittest.mock import Mock
 import numpy as np
 import torch.distributed as dist
 from journal_cases import make_batch
+from torchtitan_rl_ft.base.rpc.client import RoleUnreachable
 from torchtitan_rl_ft.journal import batch_records
 from torchtitan_rl_ft.models.token_records.rows import Records
-from torchtitan_rl_ft.trainer.group_link import GroupLink
+from torchtitan_rl_ft.trainer.group_link import GroupLink, PeerRankFailed
 
 rank = next((r for r in (0, 1, 2) if not os.fork()), 3)
 os.environ["GLOO_SOCKET_IFNAME"] = "lo"
@@ -75,13 +76,26 @@ batch, own = whole.reading_records(read, GroupLink().peers(2)), range(rank // 2,
 for _ in range(2):
     batch.load_records(own)
 assert all(batch.sample_records("kind", i) == rows[i] for i in own)
+calls = read.call_count
+
+# Rank 0 cannot download, while the second half of the ranks has no samples.
+read.side_effect = RoleUnreachable("down") if rank == 0 else None
+for degree in (2, 4):
+    batch = whole.reading_records(read, GroupLink().peers(degree))
+    try:
+        batch.load_records(own if rank < 2 else [])
+    except Exception as error:
+        assert type(error) is (PeerRankFailed if rank else RoleUnreachable), error
+        assert str(error).endswith("down")
+    else:
+        raise AssertionError("this rank would enter the next collective without rank 0")
 dist.barrier()
-os.write(1, f"{rank}:{read.call_count} ".encode())
+os.write(1, f"{rank}:{calls} ".encode())
 os._exit(0)
 """
 
 
-def test_ranks_that_split_samples_download_their_records_once(tmp_path):
+def test_ranks_that_split_samples_download_their_records_once_or_fail_together(tmp_path):
     command = [
         sys.executable,
         "-c",

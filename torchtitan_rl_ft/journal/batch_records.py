@@ -6,6 +6,7 @@ The batch has a checksum for each sample's records, so its digest covers them to
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Annotated, NamedTuple, Protocol
 
@@ -57,6 +58,10 @@ class Peers(Protocol):
     count: int
     index: int
 
+    def on_all[T](self, call: Callable[[], T]) -> T:
+        """Return `call()`. All ranks of the group must call this, and all raise if a call does."""
+        ...
+
     def exchange(self, own: bytearray, sizes: Sequence[int]) -> list[bytearray]:
         """Return each peer's `own` bytes, which have these sizes. All peers must call this."""
         ...
@@ -89,17 +94,22 @@ class BatchRecords:
         self._exchanged: set[Place] = set()  # the same on all peers, unlike `_known`
 
     def load_together(self, places: Iterable[Place]) -> None:
-        """Like `load`, but each peer reads only a part, and sends it to the others. All peers must
-        call this with the same places."""
+        """Like `load`, but each peer reads only a part, and sends it to the others. All ranks of
+        the group must call this, and peers with the same places.
+
+        If a read fails, all ranks raise, because they then save their last commit together.
+        """
         peers = self._peers
         if peers is None:
             return self.load(places)
+        if peers.count == 1:
+            return peers.on_all(lambda: self.load(places))
         new = [place for place in dict.fromkeys(places) if place not in self._exchanged]
         reads = list(in_reads(new))
-        for first in range(0, len(reads), peers.count):
-            parts = reads[first : first + peers.count]
-            parts += [[]] * (peers.count - len(parts))
-            own = bytearray(self.read(parts[peers.index]) if parts[peers.index] else b"")
+        reads += [[]] * (-len(reads) % peers.count)
+        mine = reads[peers.index :: peers.count]
+        fetched = peers.on_all(lambda: [bytearray(self.read(p) if p else b"") for p in mine])
+        for parts, own in zip(itertools.batched(reads, peers.count), fetched, strict=True):
             sizes = [sum(place.size for place in part) for part in parts]
             for part, data in zip(parts, peers.exchange(own, sizes), strict=True):
                 self._keep(part, memoryview(data))

@@ -128,11 +128,11 @@ class SealedBatch:
 
     def load_records(self, samples: Iterable[int]) -> None:
         """Fetch the records of these samples in few requests, unless the batch has none. This is a
-        collective over the ranks that train them. Raises RecordsCorrupt, and the errors of the
-        batch's source."""
-        if places := self.record_places(samples):
+        collective over the group, also for a rank without samples. Raises RecordsCorrupt, and the
+        errors of the batch's source."""
+        if RECORD_KEYS in self.meta:
             assert self.stored_records is not None
-            self.stored_records.load_together(places)
+            self.stored_records.load_together(self.record_places(samples))
 
     def sample_records(self, name: str, sample: int) -> Records:
         """One row for each token of a sample, from the first of its prompt on, without a copy.

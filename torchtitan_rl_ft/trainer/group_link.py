@@ -17,7 +17,7 @@ SLICE_BYTES = 32 << 20
 
 
 class PeerRankFailed(Exception):
-    """A call failed on rank 0 of this group. The message is that error."""
+    """A call failed on another rank of this group. The message is that error."""
 
 
 class GroupLink:
@@ -76,10 +76,30 @@ class GroupLink:
                 progress.advance()
         return pickle.loads(rest, buffers=buffers)
 
+    def on_all[T](self, call: Callable[[], T]) -> T:
+        """Run each rank's own `call`, and return its result once all have succeeded. A rank whose
+        call raises re-raises, and the other ranks raise PeerRankFailed."""
+
+        def failures(own: str) -> list[str]:
+            while None in (found := self.gather(own)):  # a rank waits for the storage
+                pass
+            return [failure for failure in found if failure]
+
+        try:
+            with pause.while_waiting(lambda: self.gather(None)):
+                value = call()
+        except Exception as e:
+            failures(f"{type(e).__name__}: {e}")
+            raise
+        if others := failures(""):
+            raise PeerRankFailed(others[0])
+        return value
+
     def peers(self, data_parallel_degree: int) -> SamplePeers | None:
-        """The ranks that train the same samples as this one, or None if it is the only one."""
-        count = 1 if self.alone else dist.get_world_size() // data_parallel_degree
-        return SamplePeers(self, count) if count > 1 else None
+        """The ranks that train the same samples as this one, or None in a group of one rank."""
+        if self.alone:
+            return None
+        return SamplePeers(self, dist.get_world_size() // data_parallel_degree)
 
     def gather[T](self, value: T) -> list[T]:
         """Every rank's `value`, by rank, on all ranks."""
@@ -109,6 +129,7 @@ class SamplePeers:
     def __init__(self, link: GroupLink, count: int) -> None:
         self.count, self.index = count, link.rank % count
         self._first, self._group = link.rank - self.index, link.group
+        self.on_all = link.on_all
 
     def exchange(self, own: bytearray, sizes: Sequence[int]) -> list[bytearray]:
         """Return each peer's `own` bytes, which have these sizes. All peers must call this."""
