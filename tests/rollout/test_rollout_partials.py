@@ -17,6 +17,8 @@ from torchtitan_rl_ft.base.events.log import EventList
 from torchtitan_rl_ft.journal.database import FILE_NAME
 from torchtitan_rl_ft.journal.samples import Column, GenerateRequest, Sample, SampleChunk
 from torchtitan_rl_ft.journal.store import Journal, NewGroup
+from torchtitan_rl_ft.journal.token_records import SampleRecords, Track
+from torchtitan_rl_ft.models.token_records.rows import Records
 from torchtitan_rl_ft.rollout.partials import PartialGroup
 from torchtitan_rl_ft.rollout.serving_client import GenerationFailed, ServingUnavailable
 from torchtitan_rl_ft.serving.sampling.progress import CallerView, Progress, stream_limits
@@ -73,6 +75,26 @@ def test_a_caller_has_all_but_less_than_the_interval(
         for name in ("output_ids", "logprobs", "versions", "finish_reason"):
             assert getattr(mine, name) == getattr(whole, name)
     assert progress.unsent_tokens == 0
+
+
+@pytest.mark.parametrize("revised", [0, 100])
+def test_the_records_of_a_long_revised_tail_come_in_short_chunks(revised: int) -> None:
+    """An engine's last message corrects the versions from a weight update on."""
+    request = GenerateRequest("r", [3], 1, timeout_s=1.0, partial_interval_tokens=256)
+    progress = Progress(request)
+    view, caller, (draft,) = CallerView(progress, request, 32), PartialGroup(1), progress.drafts
+    records = SampleRecords({"kind": Track.of(Records.fixed(np.arange(1005)[:, None]), -5)})
+    draft.apply(SampleChunk(0, 0, range(1000), [-1.0] * 1000, [1] * 1000, None, records))
+    caller.add(view.catch_up())
+    draft.versions[revised:] = Column("i", [2] * (1000 - revised))
+    draft.revised.append(revised)
+    draft.finish_reason = "stop"
+    chunks = view.catch_up()
+    assert [len(chunk.output_ids) for chunk in chunks] == [256, 256, 256, 232 - revised]
+    assert [chunk.finish_reason for chunk in chunks] == [None, None, None, "stop"]
+    caller.add(chunks)
+    assert caller.samples[0].chunk(0, 0) == draft.chunk(0, 0)
+    assert caller.samples[0].records == draft.records == records
 
 
 # The journal keeps ------------------------------------------------------------------------------

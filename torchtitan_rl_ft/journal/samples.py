@@ -50,6 +50,9 @@ an environment's observations."""
 
 RECORD_BYTES_LIKE_A_TOKEN = 64
 
+RECORDS_INTERVAL_TOKENS = 256
+"""Records come only in chunks, and chunks of more tokens would keep the event loops busy."""
+
 Count = Annotated[int, Meta(ge=0)]
 
 LegTrace = tuple[str, float, float | None, float, int, float | None]
@@ -217,6 +220,21 @@ class Sample(Struct, dict=True):
         tail = self.output_ids[start:], self.logprobs[start:], self.versions[start:]
         records = self.records.since(start) or msgspec.UNSET
         return SampleChunk(index, start, *tail, self.finish_reason, records)
+
+    def chunks(self, index: int, start: int) -> list[SampleChunk]:
+        """Like `chunk`, but in parts of at most RECORDS_INTERVAL_TOKENS if there are records."""
+        first = self.chunk(index, start)
+        later = []
+        step = RECORDS_INTERVAL_TOKENS
+        # The parts are taken from the end, which visits each piece of the records only once.
+        for at in reversed(range(step, len(first.output_ids), step)) if first.records else ():
+            records = first.records.since(start + at)
+            tails = first.output_ids[at:], first.logprobs[at:], first.versions[at:]
+            later.append(SampleChunk(index, start + at, *tails, first.finish_reason, records))
+            first.finish_reason = None
+            first.records.cut(start + at)
+            del first.output_ids[at:], first.logprobs[at:], first.versions[at:]
+        return [first, *reversed(later)]
 
     def apply(self, chunk: SampleChunk) -> bool:
         """Replace this sample's tokens from `chunk.start` on with those of `chunk`, and return

@@ -16,7 +16,12 @@ from torchtitan_rl_ft.base.concurrency.fairness import turn
 from torchtitan_rl_ft.base.events import types as ev
 from torchtitan_rl_ft.base.liveness import clock
 from torchtitan_rl_ft.config.derived.evaluation import Sampling
-from torchtitan_rl_ft.journal.samples import GenerateRequest, Sample, SampleChunk
+from torchtitan_rl_ft.journal.samples import (
+    RECORDS_INTERVAL_TOKENS,
+    GenerateRequest,
+    Sample,
+    SampleChunk,
+)
 from torchtitan_rl_ft.models.token_records import kinds
 from torchtitan_rl_ft.rollout.context import RolloutContext
 from torchtitan_rl_ft.rollout.environment_episode import EnvironmentEpisode
@@ -32,9 +37,6 @@ from torchtitan_rl_ft.rollout.serving_client import (
     sequence_seed,
 )
 from torchtitan_rl_ft.task.plugins.protocols import Prompt
-
-RECORDS_INTERVAL_TOKENS = 256
-"""Records come only in chunks, and chunks of more tokens would keep the event loops busy."""
 
 
 class Evaluated(NamedTuple):

@@ -178,7 +178,7 @@ class Responder:
         work = [work_of(chunk.records) if chunk.records else 0 for chunk in chunks]
         if sum(work) <= TOKENS_PER_ITERATION:
             return await self._send_line(encode({"partial": chunks}, packed=self._packed))
-        # Large records get a line for each sample, so that neither role is busy with one for long.
+        # Large records get a line for each chunk, so that neither role is busy with one for long.
         for chunk, tokens in zip(chunks, work, strict=True):
             await turn(tokens)
             await self._send_line(encode({"partial": [chunk]}, packed=self._packed))

@@ -70,7 +70,7 @@ class CallerView:
             length, finished = len(draft.output_ids), draft.finish_reason is not None
             if start == self._lengths[i] == length and finished == self._finished[i]:
                 continue
-            chunks.append(draft.chunk(i, start))
+            chunks += draft.chunks(i, start)
             self._revisions[i], self._finished[i] = len(draft.revised), finished
             self._lengths[i] = draft.sent = length
         return chunks
