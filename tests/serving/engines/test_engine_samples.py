@@ -106,6 +106,16 @@ def test_an_abort_in_the_queue_may_repeat_only_the_last_log_prob() -> None:
     assert (one.draft.output_ids, one.draft.logprobs) == ([5, 6, 7], [0.0, -0.5, -1.0])
 
 
+def test_an_abort_with_all_tokens_may_end_in_two_equal_ones() -> None:
+    one = leg()
+    one.take(message([5]))
+    whole = message([5, 7, 7], finish_reason=ABORT)
+    triples = whole["meta_info"]["output_token_logprobs"]
+    triples[2] = triples[1]
+    assert one.take(whole) == 2
+    assert (one.draft.output_ids, one.draft.logprobs) == ([5, 7, 7], [0.0, -0.5, -0.5])
+
+
 def test_a_sample_without_tokens_has_the_version_that_gave_it() -> None:
     one = leg(version=3)
     end = message([], weight_version="3", weight_versions=spans(("3", 0)), finish_reason=LENGTH)

@@ -182,7 +182,8 @@ class Leg:
             raise AnswerInvalid(
                 f"{self.engine}: tokens {held} to {total} have {len(triples)} log-probs"
             )
-        if aborted and len(triples) == new + 1 > 1 and triples[-1] == triples[-2]:
+        repeats = aborted and len(triples) == new + 1 > 1 and triples[-1] == triples[-2]
+        if repeats and not self._is_only_token(triples[0]):
             triples = triples[:new]
         elif len(triples) > new:
             triples = triples[len(triples) - new :]
@@ -197,6 +198,11 @@ class Leg:
             raise NotFinite(f"{self.engine}: a log-prob is not finite")
         pack_ids, pack_logprobs = _packers(new)
         return new, pack_ids(*ids), pack_logprobs(*logprobs)
+
+    def _is_only_token(self, triple: list[Any]) -> bool:
+        """Whether the leg has just this token. A message that begins with it has all of the leg."""
+        held = self.draft.output_ids[self._start :], self.draft.logprobs[self._start :]
+        return held == (array("i", triple[1:2]), array("f", triple[:1]))
 
     def _input_logprobs(self, triples: list[list[Any]]) -> Column:
         """SGLang begins one token early, with null. Its ids cannot be compared, because it reports
