@@ -91,7 +91,7 @@ sglang/srt/layers/attention/torch_native_backend.py init_forward_metadata _run_s
 sglang/srt/layers/layernorm.py forward_native _norm
 sglang/srt/layers/logits_processor.py _compute_lm_head
 sglang/srt/layers/moe/fused_moe_native.py F
-sglang/srt/layers/moe/topk.py biased_grouped_topk
+sglang/srt/layers/moe/topk.py biased_grouped_topk _can_bypass_trtllm_routing
 sglang/srt/layers/quantization/unquant.py apply
 sglang/srt/layers/rotary_embedding/base.py forward_native
 sglang/srt/layers/rotary_embedding/factory.py get_rope_cpu

@@ -9,6 +9,8 @@ prefill, possibly with newer weights. These patches change the following:
 * A position's experts are read before a retraction frees its slot.
 * The experts of a layer are in ascending order, and take one byte each, or two with over 256.
 * A layer that has recorded nothing in a pass reports zeros, instead of an earlier token's experts.
+* SGLang's default kernel on Blackwell gets its experts from the router, which records them.
+* With data-parallel attention, a prefill in a CUDA graph reports its own group's experts.
 
 models/token_records/routes.py reads the result. Like sglang_server.py, this file imports nothing
 from this package.
@@ -37,12 +39,18 @@ _COUNT_FIELDS = ("n_routed_experts", "num_experts", "num_local_experts")
 
 def stream_routes() -> None:
     """Patch the HTTP server and the scheduler. An engine without `FLAG` behaves as before."""
+    from sglang.srt.layers.moe import topk
     from sglang.srt.managers.tokenizer_manager import TokenizerManager
     from sglang.srt.model_executor.model_runner import ModelRunner
     from sglang.srt.runtime_context import get_exec
 
     merge = TokenizerManager._coalesce_streaming_chunks
     build_capturer = ModelRunner.init_routed_experts_capturer
+    kernel_can_route = topk._can_bypass_trtllm_routing
+
+    def kernel_may_route(config: Any) -> bool:
+        """The TRT-LLM kernel records nothing if it chooses the experts itself."""
+        return not get_exec().features.enable_return_routed_experts and kernel_can_route(config)
 
     def merge_with_routes(server: Any, out_list: list[Any], *args: Any, **kwargs: Any) -> Any:
         """SGLang merges the messages that wait for a slow client, and keeps the last one's."""
@@ -63,6 +71,7 @@ def stream_routes() -> None:
         _sort_and_clear_after_each_pass()
         _send_with_each_message(_Reader(runner))
 
+    patch(topk, "_can_bypass_trtllm_routing", kernel_may_route)
     patch(TokenizerManager, "_coalesce_streaming_chunks", merge_with_routes)
     patch(ModelRunner, "init_routed_experts_capturer", build_streaming_capturer)
 
@@ -132,8 +141,14 @@ def _sort_and_clear_after_each_pass() -> None:
 
     of_this_pass = RoutedExpertsCapturer._get_local_slice
 
-    def take_sorted(capturer: Any, *args: Any) -> Any:
-        routes = of_this_pass(capturer, *args).sort(dim=-1).values
+    def take_sorted(
+        capturer: Any, batch: Any, in_graph: bool, decode_graph_size: int | None
+    ) -> Any:
+        # SGLang finds an attention group's rows by the size of the last decode graph, even after a
+        # prefill graph. That has the padded counts of a pass without a graph.
+        in_decode_graph = in_graph and batch.global_num_tokens_padded_cpu is None
+        routes = of_this_pass(capturer, batch, in_decode_graph, decode_graph_size)
+        routes = routes.sort(dim=-1).values
         capturer.device_cache.buffer.zero_()
         return routes
 
