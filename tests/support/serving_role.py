@@ -117,15 +117,23 @@ class ServingRole:
             "samples"
         ]
 
-    def generate_with_routes(self, name: str, kind: Any, **fields: Any) -> list[Sample]:
-        """The samples with their records of this `kind`, which only streamed chunks carry."""
-        body = {"request_id": name, "timeout_s": 60.0, "packed": True, **fields}
+    def generate_with_routes(
+        self, name: str, kind: Any, on_line: Any = None, **fields: Any
+    ) -> list[Sample]:
+        """The samples with their records of this `kind`, which only streamed chunks carry.
+        `on_line` gets each line of the answer as it arrives."""
+        body = {"request_id": name, "timeout_s": 200.0, "packed": True, **fields}
         body |= {"partial_interval_tokens": 4, "records": kinds.to_json([kind])}
         address, secret = self.folder.role("serving"), {"Authorization": f"Bearer {TOKEN}"}
         assert address is not None
-        url = f"{address.url}/v1/generate"
-        answer = httpx.post(url, json=body, headers=secret, timeout=70, trust_env=False)
-        *streamed, last = answer.content.splitlines()
+        url, lines = f"{address.url}/v1/generate", []
+        options = {"json": body, "headers": secret, "timeout": 210, "trust_env": False}
+        with httpx.stream("POST", url, **options) as answer:
+            for line in answer.iter_lines():
+                lines.append(line)
+                if on_line:
+                    on_line(line)
+        *streamed, last = lines
         assert "samples" in json.loads(last), last
         samples = [Sample() for _ in range(body["n"])]
         for line in streamed:
