@@ -63,6 +63,8 @@ def stored_by_its_release(file, *keys, name=""):
     path = job(file, *keys).write()
     stored = json.loads(path.read_text().replace(str(file), name or file.name))
     del stored["format"]
+    for key in ("routing_replay", "routes_from"):  # these releases had neither
+        del stored["values"]["rl"][key], stored["origins"][f"rl.{key}"]
     path.write_text(json.dumps(stored))
     return Resolved.read(path)
 
