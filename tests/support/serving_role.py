@@ -17,7 +17,6 @@ from pathlib import Path
 from typing import Any
 
 import httpx
-import msgspec
 import psutil
 import pytest
 
@@ -28,7 +27,8 @@ from policies import tiny_model, token_of, write_policy  # noqa: E402
 
 from torchtitan_rl_ft.base.rpc.client import RoleClient  # noqa: E402
 from torchtitan_rl_ft.base.run_folder import SECRET_ENV, RunFolder  # noqa: E402
-from torchtitan_rl_ft.journal.samples import Sample, SampleChunk  # noqa: E402
+from torchtitan_rl_ft.journal.chunk_stream import ChunkReader  # noqa: E402
+from torchtitan_rl_ft.journal.samples import Sample  # noqa: E402
 from torchtitan_rl_ft.models.token_records import kinds  # noqa: E402
 from torchtitan_rl_ft.serving.engines.records import EngineRecord, EngineRecords, end_recorded  # noqa: E402
 
@@ -118,28 +118,25 @@ class ServingRole:
         ]
 
     def generate_with_routes(
-        self, name: str, kind: Any, on_line: Any = None, **fields: Any
+        self, name: str, kind: Any, on_chunk: Any = None, **fields: Any
     ) -> list[Sample]:
         """The samples with their records of this `kind`, which only streamed chunks carry.
-        `on_line` gets each line of the answer as it arrives."""
+        `on_chunk` gets each line of the answer as it arrives."""
         body = {"request_id": name, "timeout_s": 200.0, "packed": True, **fields}
         body |= {"partial_interval_tokens": 4, "records": kinds.to_json([kind])}
         address, secret = self.folder.role("serving"), {"Authorization": f"Bearer {TOKEN}"}
         assert address is not None
-        url, lines = f"{address.url}/v1/generate", []
+        url, reader = f"{address.url}/v1/generate", ChunkReader()
         options = {"json": body, "headers": secret, "timeout": 210, "trust_env": False}
-        with httpx.stream("POST", url, **options) as answer:
-            for line in answer.iter_lines():
-                lines.append(line)
-                if on_line:
-                    on_line(line)
-        *streamed, last = lines
-        assert "samples" in json.loads(last), last
         samples = [Sample() for _ in range(body["n"])]
-        for line in streamed:
-            chunks = msgspec.json.decode(line, type=dict[str, list[SampleChunk] | None])
-            for chunk in chunks["partial"] or ():
+        with httpx.stream("POST", url, **options) as answer:
+            assert answer.is_success, answer.read()
+            lines = (chunks for data in answer.iter_bytes() for chunks in reader.feed(data))
+            for chunk in (chunk for chunks in lines for chunk in chunks):
                 assert samples[chunk.sample].apply(chunk)
+                if on_chunk:
+                    on_chunk(chunk)
+        assert "samples" in (reader.result or ()), reader.result
         return samples
 
     def until(self, predicate: Any, timeout_s: float = 120.0) -> float:

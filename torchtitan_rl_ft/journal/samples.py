@@ -30,7 +30,7 @@ from torchtitan_rl_ft.models.token_records.kind import RecordKind
 MAX_SAMPLES = 4096
 
 NDJSON = "application/x-ndjson"
-"""The content type of a response that streams partial samples, as one JSON object per line."""
+"""The content type of a response that streams partial samples, as in chunk_stream.py."""
 
 MANY_HELD_TOKENS = 4096
 """A request counts as large if its partial samples (`GenerateRequest.held`) have more tokens than
@@ -114,7 +114,7 @@ else:
     Ids = list[int] | bytes
     Logprobs = list[float] | bytes
     Versions = list[Annotated[int, Meta(ge=1)]] | bytes
-    ChunkRecords = bytes | msgspec.UnsetType
+    ChunkRecords = None | msgspec.UnsetType  # JSON never has them
 
 
 def encode(message: object, *, packed: bool = False) -> bytes:
@@ -139,12 +139,10 @@ class SampleChunk(Struct):
     versions: Ids
     finish_reason: str | None = None
     records: ChunkRecords = msgspec.UNSET
-    """The `SampleRecords` of these tokens, if they have any. In JSON, their bytes in base64."""
+    """The `SampleRecords` of these tokens, if they have any. chunk_stream.py sends them."""
 
     def __post_init__(self) -> None:
         _make_columns(self)
-        if isinstance(self.records, bytes):
-            self.records = SampleRecords.frombytes(self.records)
 
 
 class Sample(Struct, dict=True):

@@ -125,7 +125,7 @@ class SampleRecords:
                 return kind.name
         return ""
 
-    def _buffers(self) -> Iterator[bytes | memoryview]:
+    def buffers(self) -> Iterator[bytes | memoryview]:
         """Yield the bytes of `tobytes` in parts, which are views of the arrays.
 
         They are the length of a JSON header, the header, and each track's lengths and values. The
@@ -146,7 +146,7 @@ class SampleRecords:
                 yield bytes(-sum(array.nbytes for array in arrays) % ALIGNMENT)
 
     def tobytes(self) -> bytes:
-        return b"".join(self._buffers())
+        return b"".join(self.buffers())
 
     @classmethod
     def frombytes(cls, data: bytes | memoryview) -> SampleRecords:

@@ -37,6 +37,7 @@ from torchtitan_rl_ft.base.rpc.serving import (
 )
 from torchtitan_rl_ft.base.version import Version
 from torchtitan_rl_ft.config.derived.groups import POLICY
+from torchtitan_rl_ft.journal.chunk_stream import ChunkReader
 from torchtitan_rl_ft.journal.samples import (
     FROZEN_VERSION,
     IMAGE_LOST,
@@ -287,21 +288,13 @@ class ServingClient:
 
 async def _read_stream(response: aiohttp.ClientResponse, on_chunks: OnChunks) -> Any:
     """Read a streamed response: pass its partial samples to `on_chunks`, and return its last line,
-    which has the result.
-
-    This splits the lines itself, because aiohttp's `readline` limits the length of a line.
-    """
-    parts: list[bytes] = []
+    which has the result."""
+    reader = ChunkReader()
     async for data in response.content.iter_any():
-        *ends, rest = data.split(b"\n")
-        for end in ends:
-            line = msgspec.json.decode(b"".join([*parts, end]))
-            parts.clear()
-            if "partial" not in line:
-                return line
-            if line["partial"] is not None:
-                on_chunks(msgspec.convert(line["partial"], list[SampleChunk]))
-        parts.append(rest)
+        for chunks in reader.feed(data):
+            on_chunks(chunks)
+        if reader.result is not None:
+            return reader.result
     raise aiohttp.ClientPayloadError("the answer broke off")
 
 

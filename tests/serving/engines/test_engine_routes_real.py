@@ -60,13 +60,13 @@ def test_the_routes_begin_where_the_caller_lacks_them(role, tokens, records_from
 
 def test_routes_stay_true_through_retractions_and_installs(role):
     """All versions have the same weights, so the routes are known."""
-    lines = []
+    chunks = []
     with ThreadPoolExecutor(3) as threads:
-        asked = [threads.submit(generate, role, s, 70, on_line=lines.append) for s in range(3)]
+        asked = [threads.submit(generate, role, s, 70, on_chunk=chunks.append) for s in range(3)]
         for step in range(1, 4):  # each install must find samples that have tokens
-            role.until(lambda: "output_ids" in "".join(lines) or all(r.done() for r in asked))
+            role.until(lambda: chunks or all(r.done() for r in asked))
             role.publish(step)
-            lines.clear()
+            chunks.clear()
         samples = [sample for request in asked for sample in request.result()]
     assert any(len(set(sample.versions)) > 1 for sample in samples)
     assert_true_routes(role, samples)

@@ -77,12 +77,12 @@ class EngineRoutes(RecordKind, frozen=True):
 
     def _check(self, experts: np.ndarray) -> None:
         """Raise ValueError unless each layer in the flat array has distinct, existing experts."""
-        valid = (experts >= 0) & (experts <= self.count - 1)
         ascending = experts[1:] > experts[:-1]
         ascending[self.active - 1 :: self.active] = True  # the next layer begins
-        valid[1:] &= ascending
-        if valid.all():
+        if ascending.all() and experts.min() >= 0 and experts.max() <= self.count - 1:
             return
+        valid = (experts >= 0) & (experts <= self.count - 1)
+        valid[1:] &= ascending
         choice = int(valid.argmin()) // self.active
         found = experts.reshape(-1, self.active)[choice].tolist()
         raise ValueError(

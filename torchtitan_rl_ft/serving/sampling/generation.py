@@ -12,6 +12,7 @@ from aiohttp import web
 from torchtitan_rl_ft.base.concurrency.fairness import TOKENS_PER_ITERATION, turn
 from torchtitan_rl_ft.base.liveness import clock
 from torchtitan_rl_ft.base.rpc.server import RequestError
+from torchtitan_rl_ft.journal.chunk_stream import encode_chunks
 from torchtitan_rl_ft.journal.samples import (
     FROZEN_VERSION,
     IMAGE_LOST,
@@ -82,7 +83,7 @@ class Responder:
     """Sends the result of a generation to one caller.
 
     A caller that asked for partial samples has a `view`, which tracks the tokens that it has
-    received. Once a chunk of tokens is due, its response becomes a stream of JSON lines:
+    received. Once a chunk of tokens is due, its response becomes a stream (chunk_stream.py):
     `{"partial": [SampleChunk, ...]}` any number of times, then the usual body or
     `{"error", "status"}`. A request that ends before any line is due gets a plain response.
 
@@ -177,18 +178,21 @@ class Responder:
         chunks = view.catch_up()
         work = [work_of(chunk.records) if chunk.records else 0 for chunk in chunks]
         if sum(work) <= TOKENS_PER_ITERATION:
-            return await self._send_line(encode({"partial": chunks}, packed=self._packed))
+            return await self._send(encode_chunks(chunks, packed=self._packed))
         # Large records get a line for each chunk, so that neither role is busy with one for long.
         for chunk, tokens in zip(chunks, work, strict=True):
             await turn(tokens)
-            await self._send_line(encode({"partial": [chunk]}, packed=self._packed))
+            await self._send(encode_chunks([chunk], packed=self._packed))
 
     async def _send_line(self, body: bytes) -> None:
-        """Write one line of the streamed response. The first line starts the stream."""
+        await self._send(body + b"\n")
+
+    async def _send(self, data: bytes) -> None:
+        """Write to the streamed response. The first call starts the stream."""
         try:
             if self._stream is None:
                 self._stream = web.StreamResponse(headers={"Content-Type": NDJSON})
                 await self._stream.prepare(self._http)
-            await self._stream.write(body + b"\n")
+            await self._stream.write(data)
         except ConnectionError as e:
             raise RequestError(DISCONNECTED, "the caller disconnected") from e
