@@ -7,7 +7,9 @@ from itertools import pairwise
 
 import numpy as np
 import pytest
+import xxhash
 
+from torchtitan_rl_ft.journal import record_files
 from torchtitan_rl_ft.journal.batch_records import BatchRecords, RecordsCorrupt
 from torchtitan_rl_ft.journal.records import ARRAYS, SealedBatch
 from torchtitan_rl_ft.journal.token_records import SampleRecords, Track
@@ -94,3 +96,13 @@ def test_a_batch_refuses_the_records_of_another() -> None:
     mixed = SealedBatch(1, batch.arrays, batch.meta, BatchRecords(other.stored_records.read))
     with pytest.raises(RecordsCorrupt):
         mixed.load_records([0])
+
+
+def test_a_sample_that_is_written_in_blocks_has_the_bytes_of_a_whole_one(tmp_path, monkeypatch):
+    monkeypatch.setattr(record_files, "WRITE_BYTES", 20)
+    pieces = [Records.fixed(np.full((3, 5), i, np.int16)) for i in range(7)]
+    samples = [SampleRecords({"kind": Track(0, 3 * n, pieces[:n])}) for n in (7, 1, 4)]
+    files = record_files.RecordFiles(tmp_path)
+    for place, sample in zip(files.write(1, samples), samples, strict=True):
+        assert files.read([place]) == sample.tobytes()
+        assert place.checksum == xxhash.xxh3_64_intdigest(sample.tobytes()) >> 1

@@ -69,7 +69,15 @@ class Peers(Protocol):
 
 def checksum(data: bytes | memoryview) -> int:
     """It has 63 bits, to fit into an int64."""
-    return xxhash.xxh3_64_intdigest(data) >> 1
+    return checksum_of_parts([data])
+
+
+def checksum_of_parts(parts: Iterable[bytes | memoryview]) -> int:
+    """The `checksum` of the joined parts."""
+    digest = xxhash.xxh3_64()
+    for part in parts:
+        digest.update(part)
+    return digest.intdigest() >> 1
 
 
 def in_reads(places: Iterable[Place]) -> Iterator[list[Place]]:

@@ -14,7 +14,7 @@ import functools
 import itertools
 import os
 import secrets
-from collections.abc import Callable, Collection, Generator, Iterable, Sequence
+from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Sequence
 from pathlib import Path
 
 import msgspec
@@ -23,7 +23,13 @@ import numpy as np
 from torchtitan_rl_ft.base.files import fsync_dir
 from torchtitan_rl_ft.base.storage.listing import glob
 from torchtitan_rl_ft.base.storage.pause import patiently
-from torchtitan_rl_ft.journal.batch_records import Place, RecordsCorrupt, checksum, in_reads
+from torchtitan_rl_ft.journal.batch_records import (
+    Place,
+    RecordsCorrupt,
+    checksum,
+    checksum_of_parts,
+    in_reads,
+)
 from torchtitan_rl_ft.journal.errors import JournalCorrupt, JournalWriteError
 from torchtitan_rl_ft.journal.token_records import SampleRecords
 
@@ -31,6 +37,8 @@ PARTIALS, ACCEPTED = "partials", "records"
 
 PARTIAL_FILE = 0
 """The `Place.file` of a pending group's records."""
+
+WRITE_BYTES = 1 << 20
 
 
 class RecordFiles:
@@ -97,8 +105,7 @@ class RecordFiles:
 
         def write() -> list[Place]:
             with self._opened(temp, "wb", sync=True) as write:
-                blobs = (sample.tobytes() for sample in samples)
-                found = [(write(blob), len(blob), checksum(blob)) for blob in blobs]
+                found = [_write_sample(write, sample) for sample in samples]
             file = checksum(msgspec.json.encode(found)) | 1  # never PARTIAL_FILE
             self._sync_folder(temp.replace(self.path(group_id, file)))
             return [Place(group_id, file, *each) for each in found]
@@ -190,6 +197,19 @@ class RecordFiles:
     def _sync_folder(self, entry: Path) -> None:
         if self._durable:
             fsync_dir(entry.parent)
+
+
+def _write_sample(write: Callable[[bytes], int], sample: SampleRecords) -> tuple[int, int, int]:
+    """Return the start, the size and the checksum of the sample's place."""
+    start = write(b"")
+
+    def written() -> Iterator[bytes]:
+        for block in sample.blocks(WRITE_BYTES):
+            write(block)
+            yield block
+
+    digest = checksum_of_parts(written())
+    return start, write(b"") - start, digest
 
 
 def _read(path: Path, start: int, into: memoryview) -> None:

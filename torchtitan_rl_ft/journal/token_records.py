@@ -148,6 +148,18 @@ class SampleRecords:
     def tobytes(self) -> bytes:
         return b"".join(self.buffers())
 
+    def blocks(self, size: int) -> Iterator[bytes]:
+        """Yield the bytes of `tobytes` in parts of about `size`. Those reuse their memory, whereas
+        the page faults of one large copy take longer than writing it to a file."""
+        parts, held = [], 0
+        for part in self.buffers():
+            parts.append(part)
+            held += len(part)
+            if held >= size:
+                yield b"".join(parts)
+                parts, held = [], 0
+        yield b"".join(parts)
+
     @classmethod
     def frombytes(cls, data: bytes | memoryview) -> SampleRecords:
         """The arrays are views of `data`. Raises ValueError."""

@@ -46,6 +46,10 @@ PROBE_PREFIX = "probe-"
 READ_BYTES = 32 * 1024
 """A stream is parsed in pieces of at most this size, so that other tasks can run in between."""
 
+ROUTES_READ_BYTES = 256 * 1024
+"""The same for a stream with routes, in which one message can exceed READ_BYTES. Smaller pieces
+would be copied several times, and aiohttp would pause its socket for each."""
+
 BYTES_PER_TOKEN = 64
 """One token takes about this many bytes in a stream. The work of parsing is estimated with it, to
 decide when to let other tasks run."""
@@ -168,6 +172,7 @@ class EngineClient:
         request, even if another request is using it by then.
         """
         limit = aiohttp.ClientTimeout(total=timeout_s)
+        read_bytes = ROUTES_READ_BYTES if body.get("return_routed_experts") else READ_BYTES
         with self._network_errors("/generate", f"not done in {timeout_s:.3g} s"):
             response = await self._send(
                 "POST",
@@ -175,13 +180,13 @@ class EngineClient:
                 body,
                 headers={"Connection": "close", **self._headers},
                 timeout=limit,
-                read_bufsize=READ_BYTES,
+                read_bufsize=read_bytes,
             )
             async with response:
                 if response.status != 200:
                     raise EngineRefused(response.status, _error_text(await response.read()))
                 events = EventSplitter()
-                while data := await response.content.read(READ_BYTES):
+                while data := await response.content.read(read_bytes):
                     await turn(len(data) // BYTES_PER_TOKEN)
                     self._check_fence("/generate")
                     for event in events.feed(data):
