@@ -121,7 +121,7 @@ class ServingRole:
         self, name: str, kind: Any, on_chunk: Any = None, **fields: Any
     ) -> list[Sample]:
         """The samples with their records of this `kind`, which only streamed chunks carry.
-        `on_chunk` gets each line of the answer as it arrives."""
+        `on_chunk` gets each chunk as it arrives."""
         body = {"request_id": name, "timeout_s": 200.0, "packed": True, **fields}
         body |= {"partial_interval_tokens": 4, "records": kinds.to_json([kind])}
         address, secret = self.folder.role("serving"), {"Authorization": f"Bearer {TOKEN}"}
