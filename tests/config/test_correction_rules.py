@@ -4,6 +4,7 @@ import shlex
 
 import pytest
 from start_rules import check
+from upgrade.harness import unpack
 
 from torchtitan_rl_ft.config.derived.token_records import needed_kinds
 from torchtitan_rl_ft.config.resolve import resolve
@@ -68,3 +69,15 @@ def test_refusals(keys, error):
 )
 def test_accepted_jobs(keys):
     assert check(job_of(keys)).problems == []
+
+
+def test_a_stored_run_with_large_external_sets_resumes_without_records(tmp_path):
+    keys = f"--job.dump_folder={unpack(tmp_path)} --rollout.top_p=0.9"
+    job_of(keys).write()
+    resumed = job_of(f"{keys} {EXTERNAL}")
+    assert "rollout.top_k of 2 to 32" in "".join(check(resumed).problems)
+    resumed.write()
+    report = check(resumed)
+    assert report.problems == [] and "rollout.top_k of 2 to 32" in "".join(report.warnings)
+    assert needed_kinds(resumed) == []
+    assert check(job_of(f"{keys} {EXTERNAL} {CENTERED}")).problems

@@ -232,6 +232,7 @@ TABLE = (
     _mistakes("mistakes:short_context"),
     _mistakes("reproducible:mistakes"),
     _mistakes("unused_keys:mistakes"),
+    _mistakes("corrections:external_truncation"),
     _mistakes("mistakes:no_gradient", of_training=True),
     _mistakes("mistakes:seeds", of_training=True),
     _mistakes("mistakes:narrow_clip", of_training=True),

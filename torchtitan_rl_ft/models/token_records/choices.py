@@ -21,10 +21,6 @@ class ChoicesKind(RecordKind, frozen=True):
     most: ClassVar[int]
     """The greatest number of choices in a row."""
 
-    stock_top_k: ClassVar[int] = WIDTH // 2
-    """The largest `top_k` for a stock SGLang, which thins no set. The rest of a row leaves room for
-    tokens that tie with the last one."""
-
     @property
     def dtype(self) -> np.dtype:
         return ENTRY

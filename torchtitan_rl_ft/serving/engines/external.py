@@ -15,6 +15,7 @@ from torchtitan_rl_ft.base.concurrency.repeats import doubled
 from torchtitan_rl_ft.base.events import types as ev
 from torchtitan_rl_ft.base.liveness import clock
 from torchtitan_rl_ft.base.run_folder import ProcessId
+from torchtitan_rl_ft.config.derived.choices import can_report_choices
 from torchtitan_rl_ft.config.planning.engine_sharding import HEAD_PER_GROUP, Sharding
 from torchtitan_rl_ft.config.sections import RolloutSection
 from torchtitan_rl_ft.models.platform import versions
@@ -77,7 +78,8 @@ def unfit_settings(info: Mapping[str, Any], rollout: RolloutSection) -> str | No
         return f"would cut the longest responses short: start it with --context-length {needed}"
     if problem := small_cache(info, rollout):
         return problem
-    if rollout.truncating_keys and info.get("incremental_streaming_output") is False:
+    reports_sets = rollout.truncating_keys and can_report_choices(rollout)
+    if reports_sets and info.get("incremental_streaming_output") is False:
         return (
             "would report the tokens that top_k leaves only after a response: start it with "
             "--incremental-streaming-output"

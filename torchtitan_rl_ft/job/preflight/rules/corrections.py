@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Iterator
 
-from torchtitan_rl_ft.config.derived.choices import choices_kind
+from torchtitan_rl_ft.config.derived.choices import STOCK_TOP_K, can_report_choices, choices_kind
 from torchtitan_rl_ft.config.derived.debug_mode import DebugMode, debug_mode
 from torchtitan_rl_ft.config.derived.groups import engine_groups, takes_versions
 from torchtitan_rl_ft.config.derived.sglang_arguments import SGLangArguments
@@ -14,6 +14,12 @@ from torchtitan_rl_ft.job.preflight.findings import Finding, refusal
 from torchtitan_rl_ft.job.preflight.rules.job import CheckedJob
 
 CENTERING = "rl.score_centering"
+
+_NEED = "the loss needs the tokens that an engine could have sampled"
+_NOT_EXTERNAL = (
+    f"{_NEED}, which an external server reports only for a rollout.top_k of 2 to {STOCK_TOP_K}; "
+    "set that, or use the job's own engines or joined workers"
+)
 
 
 def score_centering(job: CheckedJob) -> Iterator[Finding]:
@@ -65,25 +71,25 @@ def reporting_engines(job: CheckedJob) -> Iterator[Finding]:
             "engine_args set min_p in --preferred-sampling-params, for which the loss would not "
             "correct; remove it, and truncate with rollout.top_p or rollout.top_k"
         )
-    kind = choices_kind(rl, rollout)
-    if kind is None:
+    if rl.score_centering and not can_report_choices(rollout):
+        yield job.broken(_NOT_EXTERNAL, CENTERING, "rollout.external_urls")
+    if choices_kind(rl, rollout) is None:
         return
     keys = rollout.truncating_keys or [CENTERING]
-    need = "the loss needs the tokens that an engine could have sampled"
     if any(each.drafts_ngrams() for each in arguments):
-        rule = f"{need}, which SGLang does not report with --speculative-algorithm; remove one"
+        rule = f"{_NEED}, which SGLang does not report with --speculative-algorithm; remove one"
         yield job.broken(rule, *keys)
     matches_trainer = any(each.value("--rl-on-policy-target") is not None for each in arguments)
     if matches_trainer and not rollout.truncating_keys:
-        rule = f"{need}, which SGLang does not report with --rl-on-policy-target; remove one"
+        rule = f"{_NEED}, which SGLang does not report with --rl-on-policy-target; remove one"
         yield job.broken(rule, *keys)
-    if rollout.external_urls and not 0 < rollout.top_k <= kind.stock_top_k:
-        yield job.broken(
-            f"{need}, which an external server reports only for a rollout.top_k of 2 to "
-            f"{kind.stock_top_k}; set that, or use the job's own engines or joined workers",
-            *keys,
-            "rollout.external_urls",
-        )
+
+
+def external_truncation(job: CheckedJob) -> Iterator[Finding]:
+    """This is only a mistake, because a stored run cannot change how it samples."""
+    rollout = job.resolved.sections.rollout
+    if rollout.truncating_keys and not can_report_choices(rollout):
+        yield job.mistake(_NOT_EXTERNAL, *rollout.truncating_keys, "rollout.external_urls")
 
 
 def _sets_min_p(arguments: SGLangArguments) -> bool:
