@@ -1,6 +1,7 @@
 """Real engines report the distribution that they sampled from, also if it is flat and wide."""
 
 import json
+from types import SimpleNamespace
 
 import httpx
 import pytest
@@ -10,6 +11,7 @@ from policies import tiny_model
 from serving_role import serving_role
 from transformers import AutoModelForCausalLM
 
+from torchtitan_rl_ft.models.platform import sglang_choices
 from torchtitan_rl_ft.models.token_records.choices import LikeliestTokens, TruncatedSet
 from torchtitan_rl_ft.serving.engines.streaming import EventSplitter, decode_event
 
@@ -79,3 +81,22 @@ def test_a_continued_sample_has_the_same_draws(role):
     tokens, rows = streamed(role, TruncatedSet(), top_p=0.9)
     _, later = streamed(role, TruncatedSet(), tokens[:3], top_p=0.9)
     assert [row.tolist() for row in later] == [row.tolist() for row in rows[3:]]
+
+
+def test_a_logprob_that_is_not_finite_aborts_no_request(monkeypatch):
+    """Serving replaces an engine that reports one, but not an engine that only aborts requests."""
+    from sglang.srt.layers.sampler import Sampler, SamplingMaskStatus
+
+    monkeypatch.setattr(sglang_choices, "patch", monkeypatch.setattr)
+    monkeypatch.setattr(torch.distributed, "is_initialized", lambda: False)
+    sglang_choices._thin_large_sets()
+    sampler = Sampler.__new__(Sampler)
+    torch.nn.Module.__init__(sampler)
+    sampler.sampling_mask_max_tokens = 100
+    probs = torch.full((3, VOCABULARY), 1 / VOCABULARY)
+    probs[2] = torch.nan
+    info = SimpleNamespace(sampling_mask_batch_indices=torch.tensor([1, 2]), sampling_seeds=None)
+    tokens, capture = sampler._sample_from_probs(probs, info, torch.arange(3), True)
+    output = sampler._build_sampling_mask_output(tokens, capture, torch.arange(2))
+    assert output.statuses.tolist() == [SamplingMaskStatus.OK] * 2
+    assert output.selected_logprobs.isnan().tolist() == [False, True]

@@ -80,6 +80,8 @@ def _thin_large_sets() -> None:
 
     def sample_with_offsets(self: Any, probs: Any, info: Any, positions: Any, *rest: Any) -> Any:
         rows, seeds = info.sampling_mask_batch_indices, info.sampling_seeds
+        if rows is not None:
+            self.has_nan = probs[rows, 0].isnan()  # the softmax spreads a NaN over its whole row
         if rows is not None and seeds is None:
             self.draw_offsets = torch.rand(len(rows), device=probs.device)
         elif rows is not None:
@@ -100,7 +102,8 @@ def _thin_large_sets() -> None:
         output.token_ids = torch.where(drawn, -1 - ids, ids).int()
         output.lengths = (chosen > 0).sum(1, dtype=torch.int32)
         output.support_logprobs = (chosen / weights.sum(1, keepdim=True)).log()[listed_rows]
-        output.statuses.masked_fill_(output.statuses == status.OVERFLOW, status.OK)
+        # An abort would hide a NaN log-prob, by which serving recognizes a faulty engine.
+        output.statuses.masked_fill_((output.statuses == status.OVERFLOW) | self.has_nan, status.OK)
         return output
 
     patch(sampler.Sampler, "_sample_from_probs", sample_with_offsets)
