@@ -102,7 +102,8 @@ class _Reader:
         config = runner.model_config.hf_text_config
         count = max(getattr(config, name, None) or 0 for name in _COUNT_FIELDS)
         self._dtype = torch.uint8 if count <= BYTE_EXPERTS else torch.int16
-        self._runner, self._capturer = runner, get_global_experts_capturer()
+        self._runner = runner
+        self._capturer: Any = get_global_experts_capturer()
         self._only_decodes = get_disagg().disaggregation_mode == "decode"
 
     def read(self, requests: Sequence[Any]) -> None:
