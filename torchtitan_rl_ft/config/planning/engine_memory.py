@@ -50,10 +50,12 @@ class EngineMemory(Memory):
     """The host memory for the routes of each token in the cache, if the engine reports routes."""
 
     def on_gpus_of(self, gpu_bytes: int) -> EngineMemory:
-        """Return this estimate with the host memory that grows with the cache on such GPUs."""
+        """Return this estimate with the host memory that grows with the cache on such GPUs.
+        `gpu_bytes` is 0 if their size is unknown."""
         if not self.route_bytes:
             return self
-        tokens = max(self.cache_tokens(gpu_bytes), self.options.longest_sample)
+        cached = self.cache_tokens(gpu_bytes) if gpu_bytes else 0
+        tokens = max(cached, self.options.longest_sample)
         caches = self.options.sharding.attention_groups * self.options.sharding.copies
         return replace(self, host=self.host | {"routes": caches * tokens * self.route_bytes})
 
