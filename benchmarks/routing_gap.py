@@ -1,4 +1,4 @@
-"""How much the engine's routes narrow the log-prob gap of a model with experts in bfloat16.
+"""The log-prob gap of experts in bfloat16, with and without replayed routes.
 
     python -m benchmarks.routing_gap [--out FILE] [--section.key value]
 

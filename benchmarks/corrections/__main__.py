@@ -1,4 +1,4 @@
-"""Held-out reward with and without the corrections for truncated sampling and for old samples.
+"""Held-out reward with and without the corrections for top_p and old samples.
 
     python -m benchmarks.corrections --baseline CHECKOUT [--out FILE] [--seeds 0 1 2]
 

@@ -24,7 +24,7 @@ def can_report_choices(rollout: RolloutSection) -> bool:
 def choices_kind(rl: RLSection, rollout: RolloutSection) -> ChoicesKind | None:
     """Return the record that engines must report. A truncated set serves score centering too.
 
-    A job whose engines cannot report it is refused, unless its run began so in an earlier release.
+    A job whose engines cannot report it is refused, unless it resumes a run that began so.
     That run goes on without the record.
     """
     if not (rollout.truncating_keys or rl.score_centering) or not can_report_choices(rollout):

@@ -100,7 +100,7 @@ def token_labels(
     labels[:, OLD_LOGPROB] = np.nan
     if TEACHER_LOGPROBS in a:
         labels[:, REFERENCE_LOGPROB] = a[TEACHER_LOGPROBS][tokens]
-    # A batch from an earlier release has none. Zeros make the loss use the whole vocabulary.
+    # If the batch was sealed without them, zeros make the loss use the whole vocabulary.
     if choices is not None and batch.has_records(choices.name) and len(tokens):
         _add_choices(labels, batch.records(choices.name, tokens), choices.most)
     return labels
