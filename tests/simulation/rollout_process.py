@@ -54,7 +54,9 @@ class RolloutProcess:
             set_aside=lambda slot: any(p.aside and p.slot == slot for p in world.living()),
         )
         self.ledger.scoring.reviewer = self
-        self.routes = {r.path.partition("{")[0]: r.handler for r in service.routes(self.ledger)}
+        # The simulated batches have no records, whose route begins like that of a batch.
+        routes = [r for r in service.routes(self.ledger) if not r.path.endswith("/records")]
+        self.routes = {r.path.partition("{")[0]: r.handler for r in routes}
         self.guarded = SimpleNamespace(
             journal=self.journal,
             ledger=self.ledger,

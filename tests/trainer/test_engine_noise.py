@@ -8,7 +8,7 @@ from torchtitan_rl_ft.config.resolve import resolve
 from torchtitan_rl_ft.models.tiny import make_tiny_model
 from torchtitan_rl_ft.trainer.losses import micro_batch
 from torchtitan_rl_ft.trainer.losses.objectives import OBJECTIVES, grpo
-from torchtitan_rl_ft.trainer.losses.packed_loss import _sample_log_ratios
+from torchtitan_rl_ft.trainer.losses.packed_loss import _fill_sample_ratios
 
 NARROW = "--rl.clip_ratio_low=3e-4", "--rl.clip_ratio_high=4e-4"
 LOSSES = [f"--rl.loss={name}" for name in OBJECTIVES] + [
@@ -35,9 +35,8 @@ def test_one_update_is_the_policy_gradient_with_importance_weights(tmp_path, los
     def gradient(*keys):
         job = resolve([f"--job.dump_folder={tmp_path}", loss_key, *NARROW, *keys])
         loss = config_registry.finished(config_registry.base(), job).loss.build()
-        labels[..., micro_batch.SAMPLE_LOG_RATIO] = _sample_log_ratios(
-            loss, own.detach(), labels[0], [4] * 16
-        )
+        recorded = torch.stack([own.detach(), torch.zeros(64)], -1)
+        _fill_sample_ratios(loss, recorded, labels[0], [4] * 16)
         return torch.autograd.grad(loss(logits, labels)[0], logits)[0]
 
     (expected,) = torch.autograd.grad(-(noise.exp() * advantages * own).sum(), logits)

@@ -80,6 +80,8 @@ def test_the_resolved_configuration(killed):
     job = Resolved.read(killed.run)
     safer = {"observability.wandb_responses": False, "recovery.checkpoint_interval_in_mins": 10.0}
     kept |= {path: value for path, value in safer.items() if path in kept and not job.given(path)}
+    if kept["rollout.weight_transport"] == "nixl":
+        kept["rollout.weight_transport"] = "memory"
     assert {path: job.get(path) for path in kept} == kept
 
 

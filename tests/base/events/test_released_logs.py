@@ -49,6 +49,13 @@ def differences(old: Any, new: Any) -> dict[tuple[Any, ...], tuple[Any, Any]]:
 
 
 def corrections(case):
+    """The figures that differ from the release's on purpose. It called the transport "nixl"."""
+    is_renamed = recorded()[case].get("report", {}).get("transport") == "nixl"
+    renamed = {("report", "transport"): ("nixl", "memory")} if is_renamed else {}
+    return corrected_figures(case) | renamed
+
+
+def corrected_figures(case):
     """The release counted the error of a role and its exit as two faults, four times in these logs.
     It did not count a trainer that was stopped. It advised saves against a fault that a heal had
     made harmless. Its first and last reward of a short run were the same mean."""
