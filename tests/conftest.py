@@ -16,6 +16,7 @@ import pytest
 from machine_lock import MachineLock
 
 from torchtitan_rl_ft.models.platform.triton_exit import hide_leak_report
+from torchtitan_rl_ft.task.plugins import loading
 
 ROOT = Path(__file__).parents[1]
 TIMEOUT = pytest.StashKey()
@@ -108,6 +109,19 @@ def pytest_exception_interact(node, call) -> None:
     """Limit the teardown of a failed test too. pytest-timeout stops its timer at a failure."""
     if call.when != "teardown" and TIMEOUT in node.stash:
         node.ihook.pytest_timeout_set_timer(item=node, settings=node.stash[TIMEOUT])
+
+
+@pytest.fixture(autouse=True, scope="module")
+def forget_users_code(tmp_path_factory):
+    """Loading a plug-in adds its folder to `sys.path`, where it would hide a later file's plug-in of
+    the same name."""
+    yield
+    temporary = str(tmp_path_factory.getbasetemp())
+    sys.path[:] = [folder for folder in sys.path if not folder.startswith(temporary)]
+    for name, module in list(sys.modules.items()):
+        if loading.file_of(module).startswith(temporary):
+            del sys.modules[name]
+    loading.forget_files()
 
 
 def pytest_sessionstart() -> None:
