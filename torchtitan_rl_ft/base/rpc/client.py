@@ -3,24 +3,28 @@
 from __future__ import annotations
 
 import contextlib
+import http.client
 import json
 import ssl
 import threading
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Protocol
+from http import HTTPStatus
+from typing import Any, Protocol
+from urllib.parse import urlsplit
 
 import msgspec
 
 from torchtitan_rl_ft.base.liveness import clock, epochs, progress, pulse
 from torchtitan_rl_ft.base.storage import pause
 
-if TYPE_CHECKING:
-    import httpx
-
-
 PAUSES_FROM_S = 5.0
 """A deadline of this length starts over after a pause for the storage. A caller with a shorter one
 can do without the answer."""
+
+DOWNLOAD_BYTES = 64 << 10
+"""A download reports progress after this many bytes."""
+
+_JSON = {"Content-Type": "application/json"}
 
 
 class Request[Answer](Protocol):
@@ -58,29 +62,55 @@ class RoleClient:
         self._name = name
         self._find_url = find_url
         self._retry_delay_s = retry_delay_s
-        headers = {"Authorization": f"Bearer {token}", **epochs.own_headers()}
+        self._headers = {"Authorization": f"Bearer {token}", **epochs.own_headers()}
         # Roles talk plain HTTP. The default context would load every CA certificate first.
         trusts_nobody = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        self._http = httpx.Client(headers=headers, trust_env=False, verify=trusts_nobody)
-        self._transport_error = httpx.TransportError
+        self._http = httpx.Client(headers=self._headers, trust_env=False, verify=trusts_nobody)
+        self._transport_errors = httpx.TransportError, http.client.HTTPException, OSError
 
     def get(self, path: str, *, deadline_s: float, **params: Any) -> Any:
-        return json.loads(self._request("GET", path, deadline_s, params=params))
+        return self._request("GET", path, deadline_s, self._ask, params=params)
 
     def download(self, path: str, *, deadline_s: float, body: Any = None) -> memoryview:
         """Get bytes, without a second copy. The deadline ends no transfer that advances. With a
         `body`, the request is a POST."""
         method = "GET" if body is None else "POST"
-        return self._request(method, path, deadline_s, read=_into_buffer, json=body)
+        return self._request(method, path, deadline_s, self._download, body=body)
 
     def post(self, path: str, body: dict[str, Any] | msgspec.Struct, *, deadline_s: float) -> Any:
         """A struct is encoded ten times as fast, but NaN and infinity become null."""
         if isinstance(body, msgspec.Struct):
-            data, headers = msgspec.json.encode(body), {"Content-Type": "application/json"}
-            return json.loads(
-                self._request("POST", path, deadline_s, content=data, headers=headers)
-            )
-        return json.loads(self._request("POST", path, deadline_s, json=body))
+            data = msgspec.json.encode(body)
+            return self._request("POST", path, deadline_s, self._ask, content=data, headers=_JSON)
+        return self._request("POST", path, deadline_s, self._ask, json=body)
+
+    def _ask(self, method: str, url: str, timeout_s: float, **kwargs: Any) -> Any:
+        response = self._http.request(method, url, timeout=timeout_s, **kwargs)
+        if not response.is_success:
+            raise _refusal(response.status_code, response.content)
+        return json.loads(response.content)
+
+    def _download(self, method: str, url: str, timeout_s: float, body: Any) -> memoryview:
+        """Read from the socket straight into the result. httpx copies every piece several times,
+        which takes about five times the CPU time."""
+        import numpy as np  # whose large arrays have huge pages, and so far fewer page faults
+
+        address = urlsplit(url)
+        data = None if body is None else msgspec.json.encode(body)
+        connection = http.client.HTTPConnection(address.netloc, timeout=timeout_s)
+        with contextlib.closing(connection):
+            connection.request(method, address.path, data, self._headers | _JSON)
+            with connection.getresponse() as response:
+                if response.status != HTTPStatus.OK:
+                    raise _refusal(response.status, response.read())
+                assert response.length is not None
+                buffer = np.empty(response.length, np.uint8).data
+                for start in range(0, len(buffer), DOWNLOAD_BYTES):
+                    part = buffer[start : start + DOWNLOAD_BYTES]
+                    if response.readinto(part) < len(part):
+                        raise ConnectionError("the response ends early")
+                    progress.advance()
+        return buffer
 
     def _request(self, *args: Any, **kwargs: Any) -> Any:
         """Requests of other threads, such as heartbeats, must not hide a hang of the main one."""
@@ -89,13 +119,7 @@ class RoleClient:
             return self._repeat(*args, **kwargs)
 
     def _repeat(
-        self,
-        method: str,
-        path: str,
-        deadline_s: float,
-        *,
-        read: Callable[[httpx.Response], Any] = lambda response: response.read(),
-        **kwargs: Any,
+        self, method: str, path: str, deadline_s: float, send: Callable[..., Any], **kwargs: Any
     ) -> Any:
         """Retry until the role responds or `deadline_s` has passed.
 
@@ -110,14 +134,9 @@ class RoleClient:
             url = self._find_url()
             if url is not None and left > 0:
                 try:
-                    with self._http.stream(method, url + path, timeout=left, **kwargs) as response:
-                        if response.is_success:
-                            return read(response)
-                        response.read()
-                except self._transport_error as e:
+                    return send(method, url + path, left, **kwargs)
+                except self._transport_errors as e:
                     last = f"{type(e).__name__}: {e}"
-                else:
-                    raise RoleRefused(response.status_code, _message(response))
             if pauses and pause.cause():
                 pause.wait()
                 end = now() + deadline_s
@@ -138,16 +157,8 @@ def call[Answer](client: RoleClient, request: Request[Answer], deadline_s: float
     return msgspec.convert(answer, request.answer)
 
 
-def _into_buffer(response: httpx.Response) -> memoryview:
-    buffer = bytearray()
-    for chunk in response.iter_bytes():
-        buffer += chunk
-        progress.advance()
-    return memoryview(buffer)
-
-
-def _message(response: httpx.Response) -> str:
+def _refusal(status: int, content: bytes) -> RoleRefused:
     try:
-        return str(response.json()["error"])
+        return RoleRefused(status, str(json.loads(content)["error"]))
     except (ValueError, KeyError, TypeError):
-        return f"status {response.status_code}: {response.text[:200]}"
+        return RoleRefused(status, f"status {status}: {content.decode(errors='replace')[:200]}")
