@@ -195,6 +195,8 @@ class _Forks:
             if request is None:
                 return
             with contextlib.closing(request):
+                if len(request.fds) < 3:  # this process has reached its limit of open files
+                    return
                 channel, log, program = request.fds
                 leave = functools.partial(self._leave, connection, channel, log)
                 pid = server.fork(request.kind, leave, functools.partial(self._run, program))
