@@ -17,7 +17,6 @@ from torchtitan.components.loss import (
     IGNORE_INDEX,
     BaseLoss,
     ChunkedLossWrapper,
-    compute_logprobs,
     spmd,
 )
 from torchtitan.components.optimizer import LRSchedulersContainer, OptimizersContainer
@@ -65,7 +64,6 @@ __all__ = [
     "TORCH_DTYPE_MAP",
     "TorchFTManager",
     "Trainer",
-    "compute_logprobs",
     "current_spmd_mesh",
     "dist_utils",
     "full_dtensor",

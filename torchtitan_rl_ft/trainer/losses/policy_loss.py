@@ -31,7 +31,7 @@ import math
 from collections.abc import Generator
 from dataclasses import dataclass
 from enum import IntEnum
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import torch
 
@@ -53,7 +53,7 @@ from torchtitan_rl_ft.trainer.losses.micro_batch import (
 from torchtitan_rl_ft.trainer.losses.objectives import OBJECTIVES
 from torchtitan_rl_ft.trainer.losses.own_loss import load_loss
 from torchtitan_rl_ft.trainer.losses.recorder import Recorder, RecordingLoss, tempered
-from torchtitan_rl_ft.trainer.titan import BaseLoss, CompileConfig, compute_logprobs
+from torchtitan_rl_ft.trainer.titan import BaseLoss, CompileConfig
 
 # Log-ratios are clamped to this before `exp`. exp(20) is far outside every clip range, so the clamp
 # changes no clipped ratio, and far from overflowing float32.
@@ -300,11 +300,10 @@ class PolicyLoss(RecordingLoss):
         the two tempered distributions by a constant for each position, which adds nothing to the
         expected gradient.
         """
-        untempered_logprobs: Any = trainer_logprobs.detach()
+        untempered_logprobs = trainer_logprobs.detach()
         if self.config.temperature != 1.0:
-            untempered_logprobs = compute_logprobs(
-                logits_BAV.detach(), labels_BAC[..., TARGET].long()
-            )
+            every_BAV = every_logprob(logits_BAV.detach())
+            untempered_logprobs = target_logprobs(every_BAV, labels_BAC[..., TARGET].long())
         trained = labels_BAC[..., WEIGHT] > 0
         teacher_logprobs = labels_BAC[..., REFERENCE_LOGPROB]
         return torch.where(trained, untempered_logprobs - teacher_logprobs, 0.0)

@@ -12,7 +12,7 @@ import torch
 from torchtitan_rl_ft.trainer.losses.choices import Choices
 from torchtitan_rl_ft.trainer.losses.entropy import every_logprob, target_logprobs
 from torchtitan_rl_ft.trainer.losses.micro_batch import TARGET, WEIGHT
-from torchtitan_rl_ft.trainer.titan import BaseLoss, CompileConfig, compute_logprobs
+from torchtitan_rl_ft.trainer.titan import BaseLoss, CompileConfig
 
 
 def tempered(pred: torch.Tensor, temperature: float) -> torch.Tensor:
@@ -78,14 +78,11 @@ class Recorder(RecordingLoss):
         self._chunks.append(logprobs[0])
 
     def _logprobs(self, pred: torch.Tensor, labels: torch.Tensor) -> torch.Tensor:
-        logits, targets = tempered(pred, self._temperature), labels[..., TARGET].long()
+        every = every_logprob(tempered(pred, self._temperature))
+        logprobs = target_logprobs(every, labels[..., TARGET].long())
+        log_mass = torch.zeros_like(logprobs)
         choices = Choices.of(labels) if self._truncated else None
-        if choices is None:
-            logprobs: Any = compute_logprobs(logits, targets)
-            log_mass = torch.zeros_like(logprobs)
-        else:
-            every = every_logprob(logits)
-            logprobs = target_logprobs(every, targets)
+        if choices is not None:
             log_mass = choices.log_mass(every.gather(-1, choices.ids), logprobs)
         trained = labels[..., WEIGHT, None] > 0
         return torch.where(trained, torch.stack([logprobs, log_mass], -1), 0.0)
