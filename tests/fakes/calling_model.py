@@ -19,11 +19,13 @@ TEMPLATE = (
 )
 
 
-def make_calling_model(folder, call_logit=4.5, end_logit=-1.0, calls=(), spec=None):
+def make_calling_model(folder, call_logit=4.5, end_logit=-1.0, calls=(), spec=None, experts=False):
     """`calls` replaces the texts of its two calls."""
-    make_tiny_model(folder, 0, spec)
+    if experts:
+        weights = _weights_with_experts(folder)
+    else:
+        weights = load_file(make_tiny_model(folder, 0, spec) / "model.safetensors")
     save_tokenizer(folder, calls)
-    weights = load_file(folder / "model.safetensors")
     # Two dimensions of the residual stream tell the head whether a reply starts or goes on.
     for name in weights:
         if name.endswith(("o_proj.weight", "down_proj.weight")):
@@ -37,6 +39,21 @@ def make_calling_model(folder, call_logit=4.5, end_logit=-1.0, calls=(), spec=No
     weights["lm_head.weight"][:, :2] = logits.T / size
     save_file(weights, folder / "model.safetensors", {"format": "pt"})
     return folder
+
+
+def _weights_with_experts(folder):
+    from moe_models import make_moe  # which imports torch
+
+    weights = load_file(make_moe(folder, like_the_hub=False, hidden_size=64) / "model.safetensors")
+    for name, weight in weights.items():
+        if "norm" in name:
+            weight[:] = 1
+        elif name.endswith("mlp.gate.weight"):
+            weight *= 100
+            weight[:, :2] = 0  # or all tokens would choose the same experts
+        else:
+            weight /= 10
+    return weights
 
 
 def save_tokenizer(folder, calls=()):

@@ -12,7 +12,9 @@ import stretching
 import torch
 from calling_model import AMOUNTS, ASSISTANT, END
 from episode_job import GAME, GROUPS, SAMPLES, TOOL, Episode, Episodes
+from family_job import assert_engine_routes
 from gated_job import freeze_in_an_answer, scheduler_of
+from hf_models import transformers_model
 from job_run import SUPERVISOR, Job
 from kept_responses import trained_responses
 from logged_tools import BEFORE_THIRD_CALL
@@ -25,6 +27,7 @@ from torchtitan_rl_ft.base.events.log import Kind
 from torchtitan_rl_ft.base.exit_codes import ExitCode
 from torchtitan_rl_ft.base.run_folder import ProcessId
 from torchtitan_rl_ft.job.chaos import faults
+from torchtitan_rl_ft.models.token_records.routes import ROUTES
 from torchtitan_rl_ft.models.tokenizer import stored_tokenizer
 from torchtitan_rl_ft.rollout.dumps import load_dump
 from torchtitan_rl_ft.task.environments import names
@@ -292,6 +295,26 @@ def test_async_episodes_go_on_without_trainers_and_a_failed_reset_is_no_zero(tmp
     assert distance(episodes, reward=zero_if_failed)[0] > 10 * LIMIT
     policies = [{served[version] for version in s.versions if version > 0} for s in samples]
     assert max(map(len, policies)) > 1, "the weights changed in no episode"
+
+
+def test_every_token_of_every_turn_keeps_the_engines_experts_through_kills(tmp_path):
+    victims = "engine-0", "rollout"
+    # The weights hardly change, so the first model's experts are those of every step.
+    keys = {"training.steps": len(victims), "optimizer.lr": 1e-12, "model.flavor": "hf"}
+    with Job(tmp_path / "run") as job:
+        stretching.prepare(job)
+        episodes = Episodes(job, GAME | keys | {"fault_tolerance.replica_groups": 1}, experts=True)
+        episodes.start()
+        for victim in victims:
+            kill_in_flight(episodes, victim)
+        episodes.finish()
+    assert any(move.data["tokens"] for move in job.events(Kind.MOVE)), "no reply was continued"
+    assert not [event for event in job.events(Kind.PARTIAL) if event.phase == "discard"]
+    for step in 1, 2:
+        dump = job.folder.path / DUMPS[1].format(rollout_id=step)
+        assert_engine_routes(dump, transformers_model(episodes.model))
+        routes = load_dump(dump).batch.sample_records(ROUTES, 0).values
+        assert len(np.unique(routes.reshape(-1, 6), axis=0)) > 3, "the tokens' experts must differ"
 
 
 def test_an_environment_that_always_fails_stops_the_job_with_one_error(tmp_path):

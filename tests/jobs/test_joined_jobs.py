@@ -154,7 +154,7 @@ def in_a_joined_answer(job, step):
 
 def test_workers_that_come_and_go_change_no_bit_of_the_weights(tmp_path, port, rent):
     keys = f"{layout(seed=0, groups=1, minimum=1)} --rl.samples_per_prompt 4 {NO_EVALUATION}"
-    keys += " --rollout.stream_interval_tokens 4"
+    keys += " --rollout.stream_interval_tokens 4 --rollout.top_p 0.95"  # tokens have records
     calm = run_calmly(tmp_path / "calm", keys, STEPS)
     with UnhurriedJob(tmp_path / "joined", f"{keys} {joinable(port)}", STEPS) as job:
         job.allow_half_of(1)
