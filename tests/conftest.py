@@ -113,8 +113,8 @@ def pytest_exception_interact(node, call) -> None:
 
 @pytest.fixture(autouse=True, scope="module")
 def forget_users_code(tmp_path_factory):
-    """Loading a plug-in adds its folder to `sys.path`, where it would hide a later file's plug-in of
-    the same name."""
+    """Loading a plug-in adds its folder to `sys.path`, where it would hide a later file's plug-in
+    of the same name."""
     yield
     temporary = str(tmp_path_factory.getbasetemp())
     sys.path[:] = [folder for folder in sys.path if not folder.startswith(temporary)]

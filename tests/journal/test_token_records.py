@@ -8,6 +8,7 @@ from itertools import pairwise
 import numpy as np
 import pytest
 import xxhash
+from batches_with_records import with_records
 
 from torchtitan_rl_ft.journal import record_files
 from torchtitan_rl_ft.journal.batch_records import BatchRecords, RecordsCorrupt
@@ -77,7 +78,7 @@ def batch_with(rows: list[list[tuple[int, float]]], offsets: list[int]) -> Seale
     arrays = {name: np.zeros(len(offsets) - 1, dtype) for name, dtype in ARRAYS.items()}
     batch = SealedBatch(1, arrays | {"sample_offsets": np.array(offsets)}, {})
     assert not batch.has_records("kind")
-    return batch.with_records([{"kind": records_of(rows[a:b])} for a, b in pairwise(offsets)])
+    return with_records(batch, [{"kind": records_of(rows[a:b])} for a, b in pairwise(offsets)])
 
 
 def test_a_batch_gives_the_records_of_any_tokens() -> None:

@@ -2,6 +2,7 @@
 
 import numpy as np
 import torch
+from batches_with_records import with_records
 
 from torchtitan_rl_ft.models.platform.sglang_choices import ENTRY, thinned
 from torchtitan_rl_ft.models.token_records.rows import Records
@@ -36,8 +37,8 @@ def with_choices(batch, kind, weights, offsets=0.5):
     lengths = np.zeros(batch.n_tokens, np.int32)
     lengths[sampled] = found.lengths
     every, ends = Records(lengths, found.values), batch.arrays["sample_offsets"].tolist()
-    return batch.with_records(
-        [{kind.name: every.between(a, b)} for a, b in zip(ends, ends[1:], strict=False)]
+    return with_records(
+        batch, [{kind.name: every.between(a, b)} for a, b in zip(ends, ends[1:], strict=False)]
     )
 
 

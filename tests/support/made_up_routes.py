@@ -1,6 +1,7 @@
 """Random routes for batches that no engine has sampled."""
 
 import numpy as np
+from batches_with_records import with_records
 
 from torchtitan_rl_ft.journal.batch_records import RECORD_KEYS, place_arrays
 from torchtitan_rl_ft.journal.token_records import SampleRecords, Track
@@ -33,7 +34,7 @@ def as_records(routes):
 
 
 def with_routes(batch, routes):
-    return batch.with_records([{ROUTES: as_records(own)} for own in routes])
+    return with_records(batch, [{ROUTES: as_records(own)} for own in routes])
 
 
 def routes_of_step(batch, step, folder):

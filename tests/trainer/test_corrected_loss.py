@@ -7,6 +7,7 @@ import math
 import numpy as np
 import pytest
 import torch
+from batches_with_records import with_records
 from made_up_choices import allowed_by, with_choices
 from sealed_batches import sealed
 from torchtitan.config import CompileConfig
@@ -211,4 +212,4 @@ def test_records_of_other_tokens_are_an_error():
     shifted = [{name: Records(np.roll(r.lengths, -1), r.values)} for r in own]
     tokens = np.flatnonzero(scene.batch.arrays["loss_mask"])
     with pytest.raises(ValueError, match="do not belong to its tokens"):
-        token_labels(scene.batch.with_records(shifted), tokens, scene.kind)
+        token_labels(with_records(scene.batch, shifted), tokens, scene.kind)

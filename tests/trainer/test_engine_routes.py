@@ -8,6 +8,7 @@ from unittest import mock
 import numpy as np
 import pytest
 import torch
+from batches_with_records import with_records
 from built_trainers import Run
 from family_gradients import BATCH, ROW, SAMPLES
 from made_up_routes import as_records, routes_of_engines, with_routes
@@ -77,7 +78,7 @@ def test_a_sample_that_no_engine_has_computed_routes_freely_and_shares_nothing()
     batch = sealed([([3, 4, 5], [6], 1.0, [-1.0])] * 2)
     routes = routes_of_engines(batch, KIND, [0, 0])[0]
     records = [{ROUTES: Records.blank(4, KIND.dtype)}, {ROUTES: as_records(routes)}]
-    assert_each_sample_has_its_routes(split(batch.with_records(records)), [0 * routes, routes])
+    assert_each_sample_has_its_routes(split(with_records(batch, records)), [0 * routes, routes])
 
 
 def test_ranks_agree_on_the_number_of_micro_batches_and_read_only_their_own_routes():

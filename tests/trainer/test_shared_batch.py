@@ -58,6 +58,7 @@ sys.path.insert(0, sys.argv[2])
 from unittest.mock import Mock
 import numpy as np
 import torch.distributed as dist
+from batches_with_records import with_records
 from journal_cases import make_batch
 from torchtitan_rl_ft.base.rpc.client import RoleUnreachable
 from torchtitan_rl_ft.journal import batch_records
@@ -70,7 +71,7 @@ dist.init_process_group("gloo", f"file://{sys.argv[1]}", rank=rank, world_size=4
 batch_records.READ_BYTES = 1
 plain = make_batch([1, 2, 3])
 rows = [Records.fixed(np.full((tokens, 2), i)) for i, tokens in enumerate(plain.lengths())]
-whole = plain.with_records([{"kind": own} for own in rows])
+whole = with_records(plain, [{"kind": own} for own in rows])
 read = Mock(wraps=whole.stored_records.read)
 batch, own = whole.reading_records(read, GroupLink().peers(2)), range(rank // 2, 6, 2)
 for _ in range(2):

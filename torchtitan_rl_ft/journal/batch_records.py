@@ -14,7 +14,7 @@ import msgspec
 import numpy as np
 import xxhash
 
-from torchtitan_rl_ft.journal.token_records import SampleRecords, Track
+from torchtitan_rl_ft.journal.token_records import SampleRecords
 from torchtitan_rl_ft.models.token_records.kind import name_of
 from torchtitan_rl_ft.models.token_records.rows import Records
 
@@ -138,18 +138,6 @@ class BatchRecords:
         self.load([place])
         (track,) = (t for key, t in self._known[place].tracks.items() if name_of(key) == name)
         return track.joined()
-
-
-def in_memory(
-    group_ids: np.ndarray, samples: Sequence[dict[str, Records]]
-) -> tuple[dict[str, np.ndarray], BatchRecords]:
-    """Return the PLACE_ARRAYS and the records for a batch that no journal has stored."""
-    blobs = [SampleRecords({k: Track.of(r) for k, r in own.items()}).tobytes() for own in samples]
-    places = [
-        Place(int(group_id), file, 0, len(blob), checksum(blob))
-        for file, (group_id, blob) in enumerate(zip(group_ids, blobs, strict=True))
-    ]
-    return place_arrays(places), BatchRecords(lambda some: b"".join(blobs[p.file] for p in some))
 
 
 def place_arrays(places: Sequence[Place]) -> dict[str, np.ndarray]:

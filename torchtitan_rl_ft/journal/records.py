@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import json
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import asdict, dataclass, replace
 from enum import StrEnum
 from typing import Any, BinaryIO, NamedTuple
@@ -20,7 +20,6 @@ from torchtitan_rl_ft.journal.batch_records import (
     Peers,
     Place,
     Read,
-    in_memory,
 )
 from torchtitan_rl_ft.models.token_records.kind import name_of
 from torchtitan_rl_ft.models.token_records.rows import Records
@@ -156,15 +155,6 @@ class SealedBatch:
             own = self.sample_records(name, samples[first])
             runs.append(own.between(start, start + end - first))
         return Records.joined(runs)
-
-    def with_records(self, samples: Sequence[dict[str, Records]]) -> SealedBatch:
-        """A copy that holds these records in memory: each sample's, by the name of the kind."""
-        for own, tokens in zip(samples, self.lengths(), strict=True):
-            if own.keys() != samples[0].keys() or any(len(r) != tokens for r in own.values()):
-                raise ValueError("each sample needs a row of every kind for each of its tokens")
-        arrays, stored = in_memory(self.arrays["group_ids"], samples)
-        meta = self.meta | {RECORD_KEYS: sorted(samples[0])}
-        return replace(self, arrays=self.arrays | arrays, meta=meta, stored_records=stored)
 
     def streamed(self) -> StreamedBatch:
         sizes = {name: len(self.arrays[name]) for name in KNOWN_ARRAYS if name in self.arrays}
