@@ -12,7 +12,8 @@ import os
 
 from torchtitan_rl_ft.models.platform import torchtitan_cpu, versions
 
-if _problem := versions.torchtitan_problem():
+_problem = versions.torchtitan_problem()
+if _problem:
     raise SystemExit(f"torchtitan: error: {_problem}")
 torchtitan_cpu.install()
 
@@ -62,7 +63,8 @@ def finished(
 ) -> RLFaultTolerantTrainer.Config:
     """`config` with the job's sections, the loss that they imply, and the model."""
     config = overlay.apply(config, job)
-    if replica := os.environ.get(REPLICA_ENV):
+    replica = os.environ.get(REPLICA_ENV)
+    if replica:
         group = dataclasses.replace(config.fault_tolerance, replica_id=int(replica))
         config = dataclasses.replace(config, fault_tolerance=group)
     on_gpu = not torchtitan_cpu.needed()  # a role started by hand may have other devices
@@ -196,7 +198,8 @@ def _base_of(job: Resolved) -> RLFaultTolerantTrainer.Config:
 def _shipped(name: str) -> RLFaultTolerantTrainer.Config:
     """The config of a shipped file, in the run that the environment names. Raises RunNotUp."""
     overrides = ["--job.config_file", name]
-    if folder := os.environ.get(RUN_ENV):
+    folder = os.environ.get(RUN_ENV)
+    if folder:
         overrides += ["--job.dump_folder", str(RunFolder(folder).path)]
     job = recorded_layout(resolve(overrides))
     # Report a missing run first, because the model that `finished` needs may be in its folder.

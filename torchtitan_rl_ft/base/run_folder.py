@@ -77,7 +77,8 @@ def start_count(env: Mapping[str, str] = os.environ) -> int:
 def job_inputs() -> Path | None:
     """The kept inputs of the job that this process works for. None in a command or a start check,
     which read the user's own files."""
-    return Path(folder) if (folder := os.environ.get(INPUTS_ENV)) else None
+    folder = os.environ.get(INPUTS_ENV)
+    return Path(folder) if folder else None
 
 
 TICKS_PER_S = os.sysconf("SC_CLK_TCK")
@@ -93,7 +94,8 @@ class ProcessId:
     @classmethod
     def of(cls, pid: int) -> ProcessId:
         """Identify the process that has `pid` now. Raises ProcessLookupError."""
-        if not (stat := process_stat(pid)):
+        stat = process_stat(pid)
+        if not stat:
             raise ProcessLookupError(f"no process {pid}")
         return cls(pid, _start_time(stat))
 
@@ -140,7 +142,8 @@ class RunFolder:
         mode. Raises OSError."""
         self.path.mkdir(0o700, parents=True, exist_ok=True)
         with contextlib.suppress(OSError):  # a volume of another user, or one without modes
-            if (mode := self.path.stat().st_mode) & 0o077 and not any(self.path.iterdir()):
+            mode = self.path.stat().st_mode
+            if mode & 0o077 and not any(self.path.iterdir()):
                 self.path.chmod(mode & 0o7700)
 
     @property
@@ -148,7 +151,8 @@ class RunFolder:
         """Holds the files that change during a step: events, phases, leases and addresses. It is
         the run folder, except on another node than the supervisor's: there it is a private folder
         (see supervisor/launchers/file_sync.py)."""
-        return Path(private) if (private := os.environ.get(LIVE_ENV)) else self.path
+        private = os.environ.get(LIVE_ENV)
+        return Path(private) if private else self.path
 
     @property
     def resolved_config(self) -> Path:
@@ -350,7 +354,8 @@ class RunFolder:
         From the environment, else from a private file *outside* the run folder, so that no
         output file holds it. Raises FileNotFoundError when there is none and `create` is off.
         """
-        if value := os.environ.get(SECRET_ENV):
+        value = os.environ.get(SECRET_ENV)
+        if value:
             return value
         path = self._secret_file()
         if create and not path.exists():

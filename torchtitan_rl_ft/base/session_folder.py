@@ -225,7 +225,8 @@ class SessionFolder:
         """Remove the record first, which ends the session. Remove the lock last, so that no file of
         a new session with the same id is removed."""
         self.record_file.unlink(missing_ok=True)
-        if (memory := self.memory()) is not None:
+        memory = self.memory()
+        if memory is not None:
             shutil.rmtree(memory, ignore_errors=True)
         for file in self.path.glob("*"):
             if file != self._lock_file:
@@ -245,7 +246,8 @@ class SessionFolder:
             return set()
         found = set()
         try:
-            if (text := _read(self.engines)) is None:
+            text = _read(self.engines)
+            if text is None:
                 return set()
             for engine in json.loads(text).values():
                 found |= {ProcessId(p["pid"], p["start_time"]) for p in engine["processes"]}

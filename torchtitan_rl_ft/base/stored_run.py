@@ -80,7 +80,8 @@ class StoredRun:
             "SELECT json_extract(value, ?) FROM meta, plan WHERE step = ? AND key = ? || batch_id"
         )
         for kind, path in ((POSITION, "$.cursor"), (DRAWN, "$[0]")):
-            if row := self._row(query, path, step, kind):
+            row = self._row(query, path, step, kind)
+            if row:
                 return row[0]
         return self.cursor() if step else None
 

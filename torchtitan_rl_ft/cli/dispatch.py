@@ -86,7 +86,8 @@ def _require_torchtitan() -> None:
     """Refuse another release of TorchTitan before anything imports it. Raises ConfigError."""
     from torchtitan_rl_ft.models.platform.versions import torchtitan_problem
 
-    if problem := torchtitan_problem():
+    problem = torchtitan_problem()
+    if problem:
         raise ConfigError(problem)
 
 
@@ -140,7 +141,8 @@ def _run(args: argparse.Namespace, overrides: list[Override]) -> int:
         from torchtitan_rl_ft.job.chaos.job_faults import preload_broken_disk
 
         preload_broken_disk(resolved)
-    if note := hide_unused_gpus(resolved.sections):
+    note = hide_unused_gpus(resolved.sections)
+    if note:
         say(note)
     if args.role is not None and is_supervised():  # the supervisor has checked the job
         return _role_main(args.role, resolved)
@@ -298,7 +300,8 @@ def _status(args: argparse.Namespace, overrides: list[Override]) -> int:
             _open_run(target.run_folder if target else None)
             status.main_status(target, args.json)
         except (OSError, ConfigError) as e:
-            if not (why := storage_failure(e)):
+            why = storage_failure(e)
+            if not why:
                 raise
             folder = RunFolder(args.target) if args.target else _default_run_folder()
             say(f"error: {status.paused(folder) or f'cannot read the run: {why}'}")

@@ -34,7 +34,8 @@ def show(resolved: Resolved, console: Console | None = None, *, all_keys: bool =
         setting = f"{path} = {value}".ljust(ORIGIN_COLUMN - 2)
         style = "" if _differs(resolved, path) else "dim"
         console.print(Text.assemble((setting, style), "  ", (origin, "dim")), soft_wrap=True)
-    if hidden := len(rows) - len(kept):
+    hidden = len(rows) - len(kept)
+    if hidden:
         console.print(Text(f"{hidden} more keys have their defaults; --all-keys lists them", "dim"))
 
 

@@ -46,7 +46,8 @@ def apply(trainer_config: Any, resolved: Resolved) -> Any:
     Raises ConfigError naming the section that TorchTitan rejects.
     """
     changes: dict[str, Any] = {"dump_folder": str(resolved.run_folder.path)}
-    if path := resolved.sections.model.hf_assets_path:
+    path = resolved.sections.model.hf_assets_path
+    if path:
         changes["hf_assets_path"] = path
     for section, values in _set_values(resolved).items():
         name = _FIELDS.get(section, section)

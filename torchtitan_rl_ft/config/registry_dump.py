@@ -72,7 +72,8 @@ def own_function_values(config: Any, base: Any) -> Values:
             )
     values = values_of(config)
     for field in (*_REFUSED, *_SET_FROM_KEYS):
-        if (value := attrgetter(field)(config)) == attrgetter(field)(base):
+        value = attrgetter(field)(config)
+        if value == attrgetter(field)(base):
             continue
         if field in _REFUSED:
             raise ConfigError(f"a registry function cannot set {field}: {_REFUSED[field]}")

@@ -220,9 +220,11 @@ class Resolved:
         recipe's."""
         draft, path, seq_len = self._draft(), "rollout.max_prompt_tokens", "training.seq_len"
         origin = self.origins[seq_len]
-        if follows := not (self.is_own(seq_len) or origin.source is Source.KEPT):
+        follows = not (self.is_own(seq_len) or origin.source is Source.KEPT)
+        if follows:
             draft.put(seq_len, self.get(seq_len), DEFAULT)
-        if longest := draft.longest_seq_len():
+        longest = draft.longest_seq_len()
+        if longest:
             tokens = min(tokens, longest - self.get("rollout.max_response_tokens"))
         if tokens <= self.get(path):
             return self
@@ -470,7 +472,8 @@ class _Draft:
         if not _is_plain(self.origins["training.seq_len"]):
             return self.get("training.seq_len")
         with contextlib.suppress(ModelConfigError):  # a hub name, or the rules report it
-            if model := self.get("model.hf_assets_path"):
+            model = self.get("model.hf_assets_path")
+            if model:
                 positions = context_length(read_hf_config(model))
                 return positions - positions % LENGTH_MULTIPLE
         return 0
@@ -483,7 +486,8 @@ class _Draft:
         hangs = limit_order.hang_orders(self.get, limit_order.SILENCE not in unset)
         for order in (*collectives, *hangs):
             free = sized & {order.first} if order in collectives else unset
-            if fitted := limit_order.fit(order, self.get, free):
+            fitted = limit_order.fit(order, self.get, free)
+            if fitted:
                 path, value, why = fitted
                 self.put(path, value, Origin(Source.CHOSEN, why))
 
@@ -515,7 +519,8 @@ class _Draft:
         self.put_automatic_values()
         self.fit_limits()
         self.put_automatic_values()  # some follow a limit
-        if (groups := splittable_groups(self.values)) is not None:
+        groups = splittable_groups(self.values)
+        if groups is not None:
             path = "rl.groups_per_step"
             origin = self.origins[path]
             asked = origin.lowered_from or self.get(path)

@@ -17,7 +17,8 @@ _URL = re.compile(r"\s*(?:\w+::)*([a-z][a-z0-9+.-]*)://", re.IGNORECASE)
 
 def url_problem(path: str, where: str) -> str | None:
     """The error message if `path`, which `where` describes, is a URL."""
-    if (match := _URL.match(path)) is None:
+    match = _URL.match(path)
+    if match is None:
         return None
     if match[1].lower() == "file":
         return f"{where} is a URL: write the path without file://"
@@ -29,7 +30,8 @@ def url_problem(path: str, where: str) -> str | None:
 
 def local_path(argument: str) -> str:
     """Return a path from the command line as it is. Raises ConfigError for a URL."""
-    if problem := url_problem(argument, repr(argument)):
+    problem = url_problem(argument, repr(argument))
+    if problem:
         raise ConfigError(problem)
     return argument
 
@@ -38,6 +40,7 @@ def refuse_urls(job: Resolved) -> Resolved:
     """Return `job`, or raise ConfigError if it would write to a URL."""
     outputs = marked_values(job.values, OUTPUT_PATH)
     found = (url_problem(table[key.name], job.where(path)) for path, key, table in outputs)
-    if problems := list(filter(None, found)):
+    problems = list(filter(None, found))
+    if problems:
         raise ConfigError(problems)
     return job

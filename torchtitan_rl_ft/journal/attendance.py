@@ -58,9 +58,11 @@ class Attendance:
         self._waiting.add(uuid)
         if uuid in self._members:
             replica_id = self._members.replica_of(uuid)
-            if (joined := self._joined.pop(replica_id, None)) is not None:
+            joined = self._joined.pop(replica_id, None)
+            if joined is not None:
                 joined.left.add(replica_id)
-        if (attempt := self._attempts.pop(uuid, None)) is not None:
+        attempt = self._attempts.pop(uuid, None)
+        if attempt is not None:
             until_s = 2 * self._clock() - attempt.began_s + attempt.grace_s
             attempt.until_s = min(attempt.until_s, until_s)
 
@@ -109,7 +111,8 @@ class Attendance:
                 self._quorums[key], self._expected_until_s = _Attempt(self._clock()), {}
             if len(self._quorums) > KEPT_QUORUMS:
                 del self._quorums[next(iter(self._quorums))]
-        if (attempt := self._quorums[key]) is not None:
+        attempt = self._quorums[key]
+        if attempt is not None:
             self._attempts[uuid] = attempt
             if uuid in self._members:
                 self._join(self._members.replica_of(uuid), attempt)

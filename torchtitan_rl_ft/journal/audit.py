@@ -85,7 +85,8 @@ def audit_rows(rows: Rows, *, recent: bool = False) -> Audit:
     found, history_id, batch_id = Audit(), GENESIS, 0
     if recent and rows("PRAGMA user_version") == [(schema.FORMAT,)]:  # it has counters
         query = "SELECT step, token, batch_id FROM commits WHERE superseded_by IS NULL"
-        if before := rows(f"{query} ORDER BY step DESC LIMIT 1 OFFSET ?", RECENT_STEPS):
+        before = rows(f"{query} ORDER BY step DESC LIMIT 1 OFFSET ?", RECENT_STEPS)
+        if before:
             found.skipped, history_id, batch_id = before[0]
     _history(rows, found, history_id)
     _superseded(rows, found)
@@ -135,7 +136,8 @@ def _history(rows: Rows, found: Audit, history_id: str) -> None:
             found.problems.append(
                 f"{where}: batch {commit.batch_id} does not match the sealed batch"
             )
-        if why := _wrong_shares(commit):
+        why = _wrong_shares(commit)
+        if why:
             found.problems.append(f"{where}: {why}")
         history_id, last_id = commit.token, commit_id
         found.history.append(commit)

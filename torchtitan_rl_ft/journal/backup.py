@@ -60,7 +60,8 @@ def hide_causes(
             schema.complete(db)
             query = "SELECT id, record FROM turns WHERE substr(record, 1, ?) = ?"
             for turn, record in db.execute(query, (len(_END), _END)).fetchall():
-                if (record := hide_in_end(record)) is None:
+                record = hide_in_end(record)
+                if record is None:
                     db.execute("DELETE FROM turns WHERE id = ?", (turn,))
                 else:
                     db.execute("UPDATE turns SET record = ? WHERE id = ?", (record, turn))

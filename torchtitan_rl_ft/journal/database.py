@@ -72,7 +72,8 @@ class _Connection(sqlite3.Connection):
                 if again and self.transaction is not None:
                     self.rollback()
                     for earlier in self.transaction:
-                        if isinstance(cursor := earlier(), sqlite3.Cursor):
+                        cursor = earlier()
+                        if isinstance(cursor, sqlite3.Cursor):
                             cursor.fetchall()
                 again = True
                 return run()

@@ -57,7 +57,8 @@ def make_pending(db: sqlite3.Connection, group_ids: Iterable[int], now_wall_s: f
 
 def mark_drawn(db: sqlite3.Connection, batch_id: int) -> None:
     """Note how far the data source has got. A source without a state cannot go back."""
-    if (drawn := _drawn(db))[0] not in (None, "null"):
+    drawn = _drawn(db)
+    if drawn[0] not in (None, "null"):
         db.execute("INSERT INTO meta VALUES (?, ?)", (f"{DRAWN}{batch_id}", json.dumps(drawn)))
 
 
@@ -89,7 +90,8 @@ class Position(msgspec.Struct):
         if not batch_id:
             return cls(None, 0, [])
         query = "SELECT value FROM meta WHERE key = ?"
-        if kept := db.execute(query, (f"{POSITION}{batch_id}",)).fetchone():
+        kept = db.execute(query, (f"{POSITION}{batch_id}",)).fetchone()
+        if kept:
             return msgspec.json.decode(kept[0], type=cls)
         mark = db.execute(query, (f"{DRAWN}{batch_id}",)).fetchone()
         cursor, last_group = json.loads(mark[0]) if mark else _drawn(db)

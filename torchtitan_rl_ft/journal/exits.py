@@ -102,7 +102,8 @@ class ExitNote:
 
     def read(self) -> tuple[int, str] | None:
         """The step and reason of the exit; None if there is no note from this job."""
-        if (content := read_if_exists(self.path)) is None:
+        content = read_if_exists(self.path)
+        if content is None:
             return None
         data = json.loads(content)
         if data["attempt"] != self.job_id:

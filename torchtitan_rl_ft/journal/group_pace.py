@@ -53,7 +53,8 @@ class GroupPace:
         for group, effort in self._reports.items():
             self._pace.add(_name(group), group.uuid, effort)
         saving = [_name(group) for group in self._reports if group.uuid in self._saving]
-        if judged := self._pace.judge(excused=saving):
+        judged = self._pace.judge(excused=saving)
+        if judged:
             for finding in judged.findings:
                 slow_parts.report(self._events, finding, record.step)
 

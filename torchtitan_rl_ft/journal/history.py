@@ -69,7 +69,8 @@ class History(Registry):
         return BatchRef(*self._row_of(step, query))
 
     def _row_of(self, step: int, query: str) -> tuple[Any, ...]:
-        if (row := self._db.one(query, step)) is None:
+        row = self._db.one(query, step)
+        if row is None:
             raise JournalCorrupt(f"{self._db.where}: the history lacks step {step}")
         return row
 

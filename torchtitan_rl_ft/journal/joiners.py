@@ -59,7 +59,8 @@ class Joiners:
 
     def choose_donor(self, uuid: str, tip: Version) -> Donor | None:
         """An idle member that holds `tip`, for a joiner that does not."""
-        if (joiner := self._joiners.get(uuid)) is None or joiner.donor is not None:
+        joiner = self._joiners.get(uuid)
+        if joiner is None or joiner.donor is not None:
             return None
         idle = [
             member.uuid

@@ -81,7 +81,8 @@ class LateShares:
     def admits(self, uuid: str, batch_id: int) -> bool:
         """Whether a member that waits for this batch is wanted in the next quorum. Recalls the
         groups at work if that is faster."""
-        if (attempt := self._attempt) is None:
+        attempt = self._attempt
+        if attempt is None:
             return True
         attempt.at_work.discard(uuid)
         attempt.recalled.discard(uuid)

@@ -202,7 +202,8 @@ class Ledger:
         self._wakeup = asyncio.Event()
         self._loop: asyncio.AbstractEventLoop | None = None
         journal.on_change(self._notify)
-        if (reason := self._exits.settled()) is not None:
+        reason = self._exits.settled()
+        if reason is not None:
             self.set_outcome(REQUEUE, reason)
 
     # Calls from the rollout role ------------------------------------------------------------
@@ -482,10 +483,12 @@ class Ledger:
         # idle, and the caller would otherwise still count as working.
         self._record_waiting(uuid, held)
         self.try_exit()
-        if (stop := self._stop_for(uuid)) is not None:
+        stop = self._stop_for(uuid)
+        if stop is not None:
             self._attendance.leaves(uuid)
             return stop
-        if (offer := self._offer_before_batch(uuid, held)) is not None:
+        offer = self._offer_before_batch(uuid, held)
+        if offer is not None:
             return offer
         view = self.view(lazy=True)
         batch = protocol.decide_next(view, step)
@@ -515,9 +518,11 @@ class Ledger:
         """
         if self._assign_lost_save(uuid, held):
             return Offer((SAVE,))
-        if question := self.scoring.offer(uuid, held):
+        question = self.scoring.offer(uuid, held)
+        if question:
             return Offer((), question=question)
-        if order := self.exports.offer(uuid, held):
+        order = self.exports.offer(uuid, held)
+        if order:
             return Offer((), export=order)
         return None
 
@@ -641,7 +646,8 @@ class Ledger:
         Each of its members asks with the same `key`. The answer is False if the quorum lacks a
         group that the ledger expects to join, and the members then request another quorum.
         """
-        if complete := self._attendance.is_complete(member.uuid, key, replica_ids):
+        complete = self._attendance.is_complete(member.uuid, key, replica_ids)
+        if complete:
             self._exits.begins_step(member.uuid)
         return complete
 
@@ -736,7 +742,8 @@ class Ledger:
         end = self._mono_s() + timeout_s
         while True:
             committed = self.journal.on_chain(report.version)
-            if (ruling := self.replicas.compare(report, committed=committed)) is not None:
+            ruling = self.replicas.compare(report, committed=committed)
+            if ruling is not None:
                 self._notify()
                 return ruling
             if self._mono_s() >= end:
@@ -943,7 +950,8 @@ class Ledger:
         tip = self.journal.tip
         head = self.journal.head()
         published = None
-        if (newest := self.journal.published()) is not None:
+        newest = self.journal.published()
+        if newest is not None:
             number, state = newest
             published = {"version": number, "step": state.step}
         outcome = None

@@ -209,7 +209,8 @@ def decide_begin(
         return _off_chain(view, uuid, version)
     if version.step == view.tip.step:
         return _go(view, version.step + 1, "at the tip")
-    if ahead := members_ahead(view, uuid, version.step):
+    ahead = members_ahead(view, uuid, version.step)
+    if ahead:
         return BeginAnswer(
             Decision.WAIT,
             f"{ahead[0].uuid} is alive and ahead of step {version.step}: heal from it",
@@ -291,7 +292,8 @@ def _off_chain(view: LedgerView, uuid: str, version: Version) -> BeginAnswer:
     another run, or this run's journal was lost.
     """
     what = f"{version} is not in the ledger's history"
-    if candidates := donors(view, uuid):
+    candidates = donors(view, uuid)
+    if candidates:
         return BeginAnswer(Decision.HEAL, f"{what}: heal from {candidates[0].uuid}")
     if not view.known_history and not any(m.state == view.tip for m in view.others(uuid)):
         return _stop(

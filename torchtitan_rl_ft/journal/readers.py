@@ -64,6 +64,7 @@ def _locked(path: Path, flags: int, *, shared: bool) -> Generator[bool]:
         with contextlib.suppress(OSError):  # this mount has no locks
             fd = os.open(path, flags, 0o644)
             stack.callback(os.close, fd)
-            if held := files.lock(fd, shared=shared):
+            held = files.lock(fd, shared=shared)
+            if held:
                 stack.callback(files.unlock, fd)
         yield held

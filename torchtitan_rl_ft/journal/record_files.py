@@ -158,7 +158,8 @@ class RecordFiles:
     def _by_group(self, kind: str) -> dict[int, list[Path]]:
         paths: dict[int, list[Path]] = {}
         for path in glob(self._folder / kind, "[0-9]*"):
-            if (number := path.name.partition("-")[0]).isdecimal():
+            number = path.name.partition("-")[0]
+            if number.isdecimal():
                 paths.setdefault(int(number), []).append(path)
         return paths
 

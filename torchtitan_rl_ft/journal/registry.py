@@ -45,7 +45,8 @@ class Registry(Tables):
     def move_checkpoints(self, new_path: Callable[[str], str]) -> None:
         """Change the recorded paths, for a run that was copied or moved."""
         rows = self._db.all("SELECT path, id FROM checkpoints")
-        if moved := [(new, row) for old, row in rows if (new := new_path(old)) != old]:
+        moved = [(new, row) for old, row in rows if (new := new_path(old)) != old]
+        if moved:
             with self._change():
                 with self._db.write() as db:
                     db.executemany("UPDATE OR REPLACE checkpoints SET path = ? WHERE id = ?", moved)

@@ -185,7 +185,8 @@ class Replicas:
     def close_dispute(self) -> None:
         """End the open dispute (a difference between groups without a majority), if there is one,
         and report that it is not known which group was wrong."""
-        if (dispute := self._dispute) is not None:
+        dispute = self._dispute
+        if dispute is not None:
             finding = _Finding.of(dispute.reports, "it is not known which was wrong")
             self._emit(ev.Verdict.UNDECIDED, [r.member for r in dispute.reports], finding)
 

@@ -84,7 +84,8 @@ class Scoring:
     def offer(self, uuid: str, held: Version) -> Question | None:
         """The question for a member that asks for work. None is given while another group is at
         work, which may be reading this one's state, or answering the same question."""
-        if (asked := self._asked) is None:
+        asked = self._asked
+        if asked is None:
             return None
         asked.scoring.discard(uuid)
         wanted = uuid not in asked.given and (asked.everyone or not asked.answers)

@@ -166,7 +166,8 @@ class Architecture:
 
 def expert_index(tensor: str) -> int | None:
     """The number of the expert that a Hugging Face tensor belongs to, if any."""
-    return int(found[1]) if (found := _EXPERT.search(tensor)) else None
+    found = _EXPERT.search(tensor)
+    return int(found[1]) if found else None
 
 
 def is_stored_buffer(tensor: str) -> bool:

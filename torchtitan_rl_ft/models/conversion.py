@@ -43,7 +43,8 @@ class Conversion:
         stored = files.read_metadata(source)
         metadata = _with_tokenizer(stored, source, adapter) if adapter else dict(stored)
         hf = optional_json(source / "config.json")
-        if (family := WRAPPED.get(str(hf.get("model_type")))) and (kind := family.served_as):
+        family = WRAPPED.get(str(hf.get("model_type")))
+        if family and (kind := family.served_as):
             served = {"model_type": kind, "architectures": [WRAPPED[kind].model_class]}
             metadata["config.json"] = _json(hf | served)
         renamed = files.renamed_tensors(source)
@@ -71,7 +72,8 @@ class Conversion:
             files.write_metadata(self.metadata, folder)
             for name in files.weight_files(self.source):
                 _rename_tensors(self.source / name, folder / name, self.renamed)
-            if index := optional_json(self.source / INDEX_FILE):
+            index = optional_json(self.source / INDEX_FILE)
+            if index:
                 stored = index["weight_map"].items()
                 places = {part: file for n, file in stored for part in self.renamed.get(n, [n])}
                 (folder / INDEX_FILE).write_bytes(_json(index | {"weight_map": places}))

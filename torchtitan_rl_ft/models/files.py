@@ -136,7 +136,8 @@ def accompanying_adapters(folder: Path) -> list[Path]:
 
 def check_no_adapter(folder: Path) -> None:
     """transformers would apply an adapter; trainers and engines do not. Raises ModelConfigError."""
-    if found := [*glob(folder, ADAPTER_FILE), *glob(folder, "adapter_model.*")]:
+    found = [*glob(folder, ADAPTER_FILE), *glob(folder, "adapter_model.*")]
+    if found:
         raise ModelConfigError(
             f"the model holds a LoRA adapter ({found[0].name}); {MERGE_HINT} (PEFT's "
             "merge_and_unload), or remove the adapter's files to train the base model"
@@ -218,7 +219,8 @@ def check_reference(folder: Path, policy: Architecture) -> dict[str, str]:
 
 def _check_unquantized(stored: Mapping[str, tuple[str, list[int]]], names: Iterable[str]) -> None:
     for name in names:
-        if (dtype := stored[name][0]) not in ("F64", "F32", "BF16", "F16"):
+        dtype = stored[name][0]
+        if dtype not in ("F64", "F32", "BF16", "F16"):
             raise ModelConfigError(f"{name} is stored as {dtype}: use unquantized weights")
 
 
@@ -230,7 +232,8 @@ def _check_decoder(
     for name, shape in architecture.tensor_shapes().items():
         if name not in stored:
             raise ModelConfigError(f"the weights lack {name}, which {source} implies")
-        if (found := stored[name][1]) != shape:
+        found = stored[name][1]
+        if found != shape:
             raise ModelConfigError(f"{name} has shape {found}, but {source} implies {shape}")
 
 
@@ -239,7 +242,8 @@ def _check_expert_layout(architecture: Architecture, stored: Collection[str]) ->
     if architecture.experts and architecture.experts.fused:
         return
     trained = sorted(name for name in stored if not name.startswith(architecture.carried))
-    if fused := [name for name in trained if ".experts.gate_up_proj" in name]:
+    fused = [name for name in trained if ".experts.gate_up_proj" in name]
+    if fused:
         raise ModelConfigError(
             f"the experts are stored fused ({fused[0]}), but each expert needs its own tensors: "
             "load the weights into a model from transformers' from_config, and call "

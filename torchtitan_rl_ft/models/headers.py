@@ -31,7 +31,8 @@ def weight_map(folder: Path) -> dict[str, str] | None:
 def tensor_names(folder: Path) -> list[str]:
     """Empty if the folder has neither weights nor their index. Raises ModelConfigError."""
     try:
-        if files := weight_map(folder):
+        files = weight_map(folder)
+        if files:
             return list(files)
         return [name for file in glob(folder, "*.safetensors") for name in read_header(file)]
     except OSError as e:

@@ -88,7 +88,8 @@ def configured_token_ids(folder: Path, *fields: str) -> set[int]:
         config = optional_json(path)
         text = config.get("text_config")
         for field in fields:
-            if (value := config.get(field)) is None and isinstance(text, dict):
+            value = config.get(field)
+            if value is None and isinstance(text, dict):
                 value = text.get(field)
             ids = value if isinstance(value, list) else [] if value is None else [value]
             if any(type(i) is not int for i in ids):

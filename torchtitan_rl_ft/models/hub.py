@@ -33,7 +33,8 @@ _BROKEN_TRANSFER = re.compile(r"CAS (service|client) error|Consistency check fai
 def hub_status(error: BaseException | None) -> int:
     """The HTTP status behind an error of the hub's libraries, or 0."""
     while error is not None:
-        if (response := getattr(error, "response", None)) is not None:
+        response = getattr(error, "response", None)
+        if response is not None:
             return response.status_code
         error = error.__cause__
     return 0
@@ -51,7 +52,8 @@ def is_outage(error: BaseException | None) -> bool:
     settings = OfflineModeIsEnabled | httpx.UnsupportedProtocol | httpx.LocalProtocolError
     if any(isinstance(each, settings) for each in chain):
         return False
-    if status := next(filter(None, map(hub_status, chain)), 0):
+    status = next(filter(None, map(hub_status, chain)), 0)
+    if status:
         return status in (408, 429) or status >= 500
     network = httpx.TransportError | ConnectionError | TimeoutError
     return any(isinstance(each, network) or _BROKEN_TRANSFER.search(str(each)) for each in chain)
@@ -63,7 +65,8 @@ def retrying(name: str, request: Callable[[], T]) -> T:
         try:
             return request()
         except OSError as e:
-            if (status := hub_status(e)) != 429 and status < 500:
+            status = hub_status(e)
+            if status != 429 and status < 500:
                 raise
             logger.warning("%s: the hub answered %d; trying again in %g s", name, status, wait_s)
         time.sleep(wait_s)
@@ -108,7 +111,8 @@ class HubModel:
         names = files.weight_files(snapshot)
         if not has_weights(snapshot):
             pinned._download(names, progress=True)
-        if missing := [name for name in names if not (snapshot / name).exists()]:
+        missing = [name for name in names if not (snapshot / name).exists()]
+        if missing:
             raise ModelConfigError(f"{self.name} has no {missing[0]}: {files.CONVERT_HINT}")
         with atomic_folder(target) as folder:
             files.copy_metadata(snapshot, folder)

@@ -77,7 +77,8 @@ def select_modules(shapes: Shapes, targets: Sequence[str] = ()) -> Modules:
         return linears
     selected: Modules = {}
     for target in targets:
-        if not (found := {n: s for n, s in linears.items() if f".{n}".endswith(f".{target}")}):
+        found = {n: s for n, s in linears.items() if f".{n}".endswith(f".{target}")}
+        if not found:
             why = " (a vision tower is never trained)" if _TOWER.search(target) else ""
             raise ModelConfigError(
                 f"{target!r} names no layer that can be adapted{why}: choose from "

@@ -132,7 +132,8 @@ def read_adapter(folder: Path, shapes: Shapes) -> Lora:
     keys = stored_keys(folder, Lora(rank, alpha, linears))
     adapted = {factor.rpartition(".")[0] for factor in keys}
     lora = Lora(rank, alpha, {name: shape for name, shape in linears.items() if name in adapted})
-    if (missing := lora.factor_shapes().keys() - keys.keys()) or not keys:
+    missing = lora.factor_shapes().keys() - keys.keys()
+    if missing or not keys:
         lacks = peft_key(min(missing)) if keys else "tensors"
         raise ModelConfigError(f"{ADAPTER_WEIGHTS} has no {lacks}: save the adapter again")
     return lora
@@ -147,7 +148,8 @@ def stored_keys(folder: Path, lora: Lora) -> dict[str, str]:
     shapes, found = lora.factor_shapes(), {}
     factors = {_VARYING.sub("", factor): factor for factor in shapes}
     for key, (dtype, shape) in _without_towers(folder / ADAPTER_WEIGHTS).items():
-        if (factor := factors.get(_VARYING.sub("", key))) is None:
+        factor = factors.get(_VARYING.sub("", key))
+        if factor is None:
             raise ModelConfigError(
                 f"the adapter holds {key}, but only {', '.join(short_names(lora.modules))} of "
                 "this model's decoder layers can be adapted: check the base model, or merge the "

@@ -15,7 +15,8 @@ def text_config(config: HFConfig) -> HFConfig:
     """The fields of a config.json, completed by those of its nested language model and by the
     defaults of its family."""
     for key in _LANGUAGE_MODEL:
-        if isinstance(nested := config.get(key), dict):
+        nested = config.get(key)
+        if isinstance(nested, dict):
             return {**text_config(nested), **{k: v for k, v in config.items() if v is not None}}
     family = WRAPPED.get(str(config.get("model_type")))
     return {**family.defaults, **config} if family else config
@@ -29,7 +30,8 @@ def context_length(config: HFConfig) -> int:
 
 def vocabulary_size(folder: Path) -> int:
     """The number of valid token ids. Raises ModelConfigError."""
-    if (size := text_config(read_hf_config(folder)).get("vocab_size")) is not None:
+    size = text_config(read_hf_config(folder)).get("vocab_size")
+    if size is not None:
         return int(size)
     from torchtitan_rl_ft.models.tokenizer import load_tokenizer  # slow to import
 

@@ -149,14 +149,16 @@ class Dimensions:
     @property
     def latent_expansion(self) -> int:
         """The keys and values that one layer makes from a token's latent vector."""
-        if not (latent := self.latent):
+        latent = self.latent
+        if not latent:
             return 0
         return self.kv_dim - self.heads * latent.rope_dim + latent.value_dim
 
     @property
     def mlp_widths(self) -> list[int]:
         """Those of the MLPs that every token passes."""
-        if not (experts := self.experts):
+        experts = self.experts
+        if not experts:
             return [self.hidden_dim]
         dense = experts.dense_width if experts.dense_layers else 0
         return [width for width in (experts.shared_width, dense) if width]
@@ -268,7 +270,8 @@ class ModelSize(Dimensions):
         if self.global_attention:  # as if all layers had the largest attention
             sizes = [(kind.layers, kind.parameters(self.dim)) for kind in self.attention]
             rest += sum(layers * (max(n for _, n in sizes) - own) for layers, own in sizes)
-        if not (experts := self.experts):
+        experts = self.experts
+        if not experts:
             return rest // self.layers // tensor
         dense = self.mlp_parameters(experts.dense_width) if experts.dense_layers else 0
         beside = self.mlp_parameters(experts.shared_width) + experts.count * self.dim  # the router

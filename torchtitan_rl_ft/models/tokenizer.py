@@ -24,14 +24,16 @@ _UNUSED_SETTINGS = ("auto_map", "chat_template", "clean_up_tokenization_spaces",
 
 def load_tokenizer(folder: Path) -> Tokenizer:
     """The tokenizer for prompts and responses. It never truncates, pads or drops merges."""
-    if (answer := _answer(folder)) is None:
+    answer = _answer(folder)
+    if answer is None:
         tokenizer = stored_tokenizer(folder)
     else:
         tokenizer = Tokenizer.from_str(answer["tokenizer"])
         tokenizer.encode_special_tokens = answer["splits_special"]
     tokenizer.no_truncation()
     tokenizer.no_padding()
-    if isinstance(model := tokenizer.model, models.BPE):
+    model = tokenizer.model
+    if isinstance(model, models.BPE):
         model.dropout = None
     return tokenizer
 
@@ -53,7 +55,8 @@ def stored_tokenizer(folder: Path) -> Tokenizer:
 
 def named_tokens(folder: Path) -> dict[str, str]:
     """The text of `eos_token` and its like, as a chat template sees them."""
-    if (answer := _answer(folder)) is not None:
+    answer = _answer(folder)
+    if answer is not None:
         return dict(answer["named"])
     return {name: text for name, text in _settings(folder).items() if name in STANDARD_TOKENS}
 

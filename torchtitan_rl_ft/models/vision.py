@@ -130,7 +130,8 @@ def _check_deepstack(config: HFConfig) -> None:
 def vision_of(folder: Path) -> Vision | None:
     """None if the model cannot take images here. Raises ModelConfigError."""
     config = read_hf_config(folder)
-    if (kind := tower_kind(config)) is None:
+    kind = tower_kind(config)
+    if kind is None:
         return None
     if kind in (Tower.QWEN3, Tower.QWEN3_DEEPSTACK) and config.get("vision_config"):
         _check_deepstack(config)

@@ -72,7 +72,8 @@ class WrappedDecoder(BaseModel):
             arch, parameters = self.architecture, sum(p.numel() for p in model.parameters())
             looked_up = 0 if arch.tied_embeddings else arch.vocab_size * arch.dim
             idle = 0
-            if experts := arch.experts:
+            experts = arch.experts
+            if experts:
                 unused = (arch.layers - experts.dense_layers) * (experts.count - experts.active)
                 idle = unused * 3 * arch.dim * arch.hidden_dim
             per_pair = 12 * arch.attention_layers * arch.heads * arch.head_dim
@@ -174,7 +175,8 @@ def _text_model(arch: WrappedArchitecture) -> Any:
     from transformers import AttentionInterface
 
     AttentionInterface.register(ATTENTION, attention)
-    if (family := arch.text["model_type"]).startswith("qwen3_5"):
+    family = arch.text["model_type"]
+    if family.startswith("qwen3_5"):
         delta_rule.install(family.removesuffix("_text"))
     dtype = torch.get_default_dtype()
     try:
@@ -202,7 +204,8 @@ def buffer_values(model: Any) -> list[tuple[torch.nn.Module, str, torch.Tensor]]
     Rotary frequencies and the like are in no file."""
     found = []
     for module in model.modules():
-        if buffers := dict(module.named_buffers(recurse=False)):
+        buffers = dict(module.named_buffers(recurse=False))
+        if buffers:
             for name, buffer in buffers.items():
                 dtype = torch.float32 if is_stored_buffer(f".{name}") else buffer.dtype
                 setattr(module, name, torch.full_like(buffer, torch.nan, dtype=dtype, device="cpu"))
@@ -228,7 +231,8 @@ def parallelize_wrapped(
     """Expert parallelism, activation checkpointing, torch.compile, and FSDP or HSDP."""
     if parallel_dims.ep_enabled:
         spread_experts(model, parallel_dims.get_mesh("ep"))
-        if (sparse := parallel_dims.spmd_sparse_mesh()) is not None:
+        sparse = parallel_dims.spmd_sparse_mesh()
+        if sparse is not None:
             # Experts enter this mesh. The first time fills a cache, which cannot be compiled.
             with spmd.set_current_mesh(sparse):
                 pass
@@ -277,7 +281,8 @@ def adapter_for(folder: str, adapter: Any) -> Any:
     if not isinstance(adapter, WrappedAdapter):
         return adapter
     config: Any = adapter.model_config
-    if not ((experts := config.architecture.experts) and experts.may_be_separate):
+    experts = config.architecture.experts
+    if not (experts and experts.may_be_separate):
         return adapter
     stored = set(map(config.architecture.released_name, tensor_names(Path(folder))))
     return WrappedAdapter(config, adapter.hf_assets_path, stored)
@@ -295,7 +300,8 @@ class WrappedAdapter(StateDictAdapter):
         self._stacked: dict[str, dict[int, list[str]]] = {}
         """For files with tensors for each expert: their names, by stack and expert."""
         for name, own in model_config.architecture.trainer_names(stored).items():
-            if (expert := expert_index(name)) is None:
+            expert = expert_index(name)
+            if expert is None:
                 self._names[name] = own
             else:
                 self._stacked.setdefault(own, {}).setdefault(expert, []).append(name)

@@ -98,7 +98,8 @@ def spread_experts(model: torch.nn.Module, mesh: DeviceMesh) -> None:
 
 def expert_matrix(name: str, stack: str, entry: torch.Tensor) -> torch.Tensor:
     """A view of the stored tensor `name`, in its expert's `entry` of the trainer's `stack`."""
-    if (parts := FUSED_PARTS.get(stack.rpartition(".")[2])) is None:  # TorchTitan fuses nothing
+    parts = FUSED_PARTS.get(stack.rpartition(".")[2])
+    if parts is None:  # TorchTitan fuses nothing
         return entry
     return entry.chunk(len(parts))[parts.index(name.split(".")[-2])]
 

@@ -36,9 +36,11 @@ def step_line(model: RunModel) -> str:
         ("policy age", "policy_age/mean", ".1f"),
         ("loss", "loss", "z.4f"),
     ):
-        if (value := row.get(key)) is not None:
+        value = row.get(key)
+        if value is not None:
             parts.append(f"{label} {value:{form}}")
-    if kl := row.get("kl/mean"):  # 0 without a reference or a teacher
+    kl = row.get("kl/mean")
+    if kl:  # 0 without a reference or a teacher
         parts.append(f"kl {kl:z.3f}")
     # `participants` includes groups that were started by hand.
     parts.append(f"groups {row.get('participants') or model.groups_alive:.0f}/{model.groups}")
@@ -46,7 +48,8 @@ def step_line(model: RunModel) -> str:
         parts.append("engines kept")
     elif model.engines:
         parts.append(f"engines {model.engines_serving}/{model.engines_expected}")
-    if (step_s := row.get("time/step_s")) is not None:
+    step_s = row.get("time/step_s")
+    if step_s is not None:
         parts.append(duration(step_s, 2))
     if model.processes.parked:
         parts.append("degraded")

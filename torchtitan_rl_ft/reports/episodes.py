@@ -15,7 +15,8 @@ MAX_TRANSCRIPTS, MAX_ROWS, MAX_MESSAGES = 10, 16, 40
 
 
 def episode_lines(sums: EpisodeSums) -> list[str]:
-    if not (n := sums.get("finished")):
+    n = sums.get("finished")
+    if not n:
         return []
     outcomes = ", ".join(f"{name} {sums[name]:.0f}" for name in OUTCOMES if sums[name])
     calls = f"calls {sums['calls']:.0f}, " if sums["calls"] else ""  # a text game has none
@@ -60,7 +61,8 @@ def _row_texts(row: dict[str, Any]) -> dict[str, Any]:
 
 
 def _as_texts(messages: list[dict[str, Any]]) -> list[dict[str, Any]]:
-    if (extra := len(messages) - MAX_MESSAGES) > 0:
+    extra = len(messages) - MAX_MESSAGES
+    if extra > 0:
         half, gap = MAX_MESSAGES // 2, {"role": "", "content": f"[{extra} more messages]"}
         messages = [*messages[:half], gap, *messages[-half:]]
     return [

@@ -35,7 +35,8 @@ def ettr_rows(ettr: Ettr | None) -> list[tuple[str, str]]:
 
 
 def _throughput_text(ettr: Ettr) -> str:
-    if (kept := ettr.throughput_kept) is None:
+    kept = ettr.throughput_kept
+    if kept is None:
         return "share kept under faults unknown: no undisturbed step to compare with"
     text = f"{100 * kept:.1f} % of the fault-free rate"
     if ettr.standby_slot_s:
@@ -57,7 +58,8 @@ def _slot_time_lines(ettr: Ettr) -> list[str]:
     tools = f"in tools: {ettr.tool_slot_s:.1f}, which count as work"
     for role, causes in sorted(figure.lost_s.items(), key=lambda item: -sum(item[1].values())):
         shown = {cause: s for cause, s in causes.items() if s >= MIN_SHOWN_S}
-        if (wait_s := shown.pop("wait", None)) is not None:
+        wait_s = shown.pop("wait", None)
+        if wait_s is not None:
             waits.append(f"{role} {wait_s:.1f}")
         if shown:
             faults.append(f"{role} ({', '.join(f'{c} {s:.1f}' for c, s in shown.items())})")

@@ -30,7 +30,8 @@ def eval_samples(path: Path) -> dict[str, Any]:
 def add_thumbnails(record: dict[str, Any], images: Path) -> None:
     """Add them to the answers that the page will show."""
     for answer in _first(record["answers"], record) if os.path.exists(images) else ():
-        if found := thumbnails(images, answer["prompt"]):
+        found = thumbnails(images, answer["prompt"])
+        if found:
             answer["thumbnails"] = found
 
 
@@ -53,7 +54,8 @@ def _short(answer: dict[str, Any]) -> dict[str, Any]:
 
 
 def _question(answer: dict[str, Any]) -> Any:
-    if messages := answer.get("episode", {}).get("prompt"):  # the environment may have written it
+    messages = answer.get("episode", {}).get("prompt")
+    if messages:  # the environment may have written it
         return messages[-1].get("content")
     return answer.get("question", answer["prompt"])
 

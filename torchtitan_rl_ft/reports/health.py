@@ -22,7 +22,8 @@ def activity(model: RunModel) -> str:
         return model.outcome
     if pause.cause():
         return "paused: the storage fails"
-    if failing := _failing_calls(model):
+    failing = _failing_calls(model)
+    if failing:
         return f"waiting for the {first_line(failing.parts[0])}, which keep failing"
     if model.mirror.awaited:
         return "uploading to the mirror"
@@ -91,9 +92,11 @@ def health(model: RunModel, now_mono_s: float, limits: HealthLimits) -> JobHealt
     checkpoint or an evaluation."""
     if model.outcome is not None:
         return JobHealth(False, "ended", f"the job has ended: {model.outcome}")
-    if cause := pause.cause():
+    cause = pause.cause()
+    if cause:
         return JobHealth(True, "paused", cause)
-    if failing := _failing_calls(model):  # that has its own limit
+    failing = _failing_calls(model)
+    if failing:  # that has its own limit
         return JobHealth(True, "paused", failing.line())
     if model.mirror.awaited:  # that has its own limit
         return JobHealth(True, "ok", activity(model))

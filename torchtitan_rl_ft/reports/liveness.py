@@ -38,7 +38,8 @@ def other_head(folder: RunFolder) -> str | None:
 
 def require_head(folder: RunFolder, command: str) -> None:
     """Raises ConfigError if a job runs on a cluster whose head is another host."""
-    if (host := other_head(folder)) is not None:
+    host = other_head(folder)
+    if host is not None:
         raise ConfigError(
             f"the job in {folder.path} runs on host {host}: run `torchtitan {command}` there"
         )

@@ -122,7 +122,8 @@ class Follower:
         written, self._written = self._written, None
         last, rewinds = self._last, self._rewinds
         for row in rows:
-            if (step := row["step"]) <= last["step"]:
+            step = row["step"]
+            if step <= last["step"]:
                 rewinds += 1
                 sink.begin(step, rewinds, functools.partial(self._history, step), True)
             else:

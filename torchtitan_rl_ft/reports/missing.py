@@ -13,7 +13,8 @@ def samples_text(count: int) -> str:
 
 def given_up_lines(samples: int, by_error: Mapping[str, int]) -> list[str]:
     lines = [f"{samples_text(n)} given up, because {error}" for error, n in by_error.items()]
-    if others := samples - sum(by_error.values()):
+    others = samples - sum(by_error.values())
+    if others:
         lines.append(f"{samples_text(others)} given up with other errors; see events.jsonl")
     return lines
 

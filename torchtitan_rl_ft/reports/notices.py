@@ -100,7 +100,8 @@ def _score(score: ev.Eval | ev.SetScore) -> str:
     if score.k > 1:
         shares = {f"mean@{score.k}": score.accuracy, f"pass@{score.k}": score.pass_at_k}
     parts = [f"{name} {share:.1%}" for name, share in shares.items() if share is not None]
-    if count := covered(score):
+    count = covered(score)
+    if count:
         parts[-1] += f" on {count} of {score.prompts} prompts"
     parts.append("no reward" if score.reward is None else f"reward {score.reward:.3f}")
     text = f"{', '.join(parts)} on {score.prompts} held-out prompts"
@@ -143,7 +144,8 @@ class Notices:
     def _about_subject(self, event: ev.TypedEvent) -> list[str]:
         if isinstance(event, ev.Commit):
             return self._flush([topic for topic in self._last if topic[0] == "step"])
-        if (text := notice(event)) is None:
+        text = notice(event)
+        if text is None:
             return []
         if isinstance(event, ev.Unscored):
             self._given_up += 1

@@ -55,10 +55,12 @@ def _gauges(model: RunModel, now_mono_s: float) -> Iterator[Spec]:
     yield "progress_age_seconds", "Time since the job last made progress", idle_s
     yield "published_version", "Newest policy version", model.version
     yield "checkpoint_step", "Step of the last checkpoint", model.checkpoint_step
-    if (moved := model.transfer) is not None:
+    moved = model.transfer
+    if moved is not None:
         yield "weight_transfer_bytes", "Bytes on the wire of a node's last update", moved.wire_bytes
         yield "weight_transfer_seconds", "Duration of a node's last update", moved.seconds
-    if (mirror := model.mirror).in_use:
+    mirror = model.mirror
+    if mirror.in_use:
         lag = mirror.lag_steps(model.checkpoint_step)
         yield "mirror_step", "Step of the checkpoint in the mirror", mirror.step
         yield "mirror_lag_steps", "Steps from the mirror's checkpoint to the newest", lag
@@ -98,7 +100,8 @@ def _counters(model: RunModel) -> Iterator[Spec]:
     yield "outage_seconds role cause", "Duration of outages that have ended", outage_s
     if model.nodes.states:
         yield "node_losses", "Nodes lost", model.nodes.total_losses
-    if sums := model.episodes:
+    sums = model.episodes
+    if sums:
         yield "episodes outcome", "Finished episodes", {name: sums[name] for name in OUTCOMES}
         for key, text in MEASURES.items():
             name = exported_name(f"episode_{key}").removeprefix(PREFIX)
@@ -106,7 +109,8 @@ def _counters(model: RunModel) -> Iterator[Spec]:
 
 
 def _node_gauges(model: RunModel) -> Iterator[Spec]:
-    if not (table := model.node_table()):
+    table = model.node_table()
+    if not table:
         return
     up = {node: state in ("up", "draining") for node, (state, _) in table.items()}
     placed = {(node, name): 1 for node, (_, names) in table.items() for name in names}
@@ -115,7 +119,8 @@ def _node_gauges(model: RunModel) -> Iterator[Spec]:
 
 
 def _ettr_gauges(measured: Measured) -> Iterator[Spec]:
-    if (ettr := measured.ettr) is None:
+    ettr = measured.ettr
+    if ettr is None:
         return
     for name, figure in (("strict", ettr.strict), ("paper", ettr.paper)):
         text = f"ETTR by the {name} definition"

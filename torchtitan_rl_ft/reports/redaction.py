@@ -46,7 +46,8 @@ class Redactor:
         """Overwrite the secrets in the string values of JSON lines. Every offset stays valid."""
 
         def hidden(string: re.Match[bytes]) -> bytes:
-            if (text := string[0]).endswith(b":"):  # a key
+            text = string[0]
+            if text.endswith(b":"):  # a key
                 return text
             for secret in self._encoded:
                 text = text.replace(secret, b"*" * len(secret))

@@ -78,7 +78,8 @@ def main_summary(folder: RunFolder, as_json: bool) -> int:
     resolved = Resolved.read(folder.path, only_to_look=True)
     summary = summary_of(resolved)
     lines = render(summary, str(folder.path))
-    if (note := resolved.version_note) is not None:
+    note = resolved.version_note
+    if note is not None:
         lines.append(f"{'note':<11}{note}")
     print_report(as_json, summary.to_json(), lines)
     return ExitCode.DONE

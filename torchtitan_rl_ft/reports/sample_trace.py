@@ -65,7 +65,8 @@ class SampleTrace:
         if event.group in self._untrained:
             return
         group = self._untrained[event.group] = _Group(event.group, self._timeline.us(event.mono_s))
-        if (trace := event.trace) is None:
+        trace = event.trace
+        if trace is None:
             return
         start_us = self._timeline.us(trace.started_s)
         asked_us, generated_us, rewarded_us = (start_us + _us(ms) for ms in trace.at_ms)
@@ -129,7 +130,8 @@ class SampleTrace:
 
     def commit(self, event: ev.Commit, began_us: int, steps: Track) -> None:
         """`steps` has the slice of this step, which starts at `began_us`."""
-        if (batch := self._batches.get(event.batch)) is None:
+        batch = self._batches.get(event.batch)
+        if batch is None:
             return
         at_us = self._timeline.us(event.mono_s)
         since_us = began_us if batch.trained else batch.sealed_us
@@ -165,7 +167,8 @@ class SampleTrace:
     def drop(self, event: ev.Drop) -> None:
         self._batches.pop(event.batch, None)
         for number in event.group_ids:
-            if (group := self._untrained.pop(number, None)) is not None:
+            group = self._untrained.pop(number, None)
+            if group is not None:
                 at_us = max(self._timeline.us(event.mono_s), group.accepted_us, group.sealed_us)
                 self._stage(group, at_us, at_us, "dropped", text({"dropped": event.cause}), True)
 

@@ -68,7 +68,8 @@ class SaveAdvice:
             return [f"no fault in {duration(self.wall_s)}"]
         roles = ", ".join(f"{role} {n}" for role, n in sorted(self.faults.items()))
         lines = [f"{duration(self.mtbf_s)} between faults ({roles} in {duration(self.wall_s)})"]
-        if (interval_s := self.interval_s) is not None:
+        interval_s = self.interval_s
+        if interval_s is not None:
             assert self.save_cost_s is not None and self.state_mtbf_s is not None
             steps = self.step_s and max(1, round(interval_s / self.step_s))
             lines.append(

@@ -183,7 +183,8 @@ class StatusPage:
         if state != self._measured_state and time.monotonic() >= self._measure_at_s:
             began_s = time.thread_time()
             self._measured, self._measured_state = model.measure(), state
-            if (took_s := time.thread_time() - began_s) > CHEAP_S:
+            took_s = time.thread_time() - began_s
+            if took_s > CHEAP_S:
                 self._measure_at_s = time.monotonic() + REST * took_s
         return self._measured
 
@@ -226,7 +227,8 @@ async def served(
                     page_of(resolved, follower, events), section.status_port, events
                 )
                 stack.push_async_callback(runner.cleanup)
-                if (supervisor := folder.role(SUPERVISOR)) is not None:
+                supervisor = folder.role(SUPERVISOR)
+                if supervisor is not None:
                     folder.announce(dataclasses.replace(supervisor, url=url))
         except Exception as e:
             logger.exception("cannot serve the status page")

@@ -87,7 +87,8 @@ def _versions(model: RunModel) -> str:
     parts = []
     if model.published is not None:
         parts.append(f"published {model.version} (step {model.published.step})")
-    if held := model.held_versions:
+    held = model.held_versions
+    if held:
         parts.append(f"engines hold {held[0]}" + (f" to {held[-1]}" if held[-1] > held[0] else ""))
     if model.checkpoint_step is not None:
         parts.append(f"checkpoint at step {model.checkpoint_step}")
@@ -95,7 +96,8 @@ def _versions(model: RunModel) -> str:
 
 
 def _ettr(measured: Measured, window_s: float) -> str:
-    if (ettr := measured.ettr) is None:
+    ettr = measured.ettr
+    if ettr is None:
         return ""
     parts = []
     for name, figure in (("strict", ettr.strict), ("paper", ettr.paper)):

@@ -25,7 +25,8 @@ def thumbnails(folder: Path, prompt: str, max_chars: int = MAX_CHARS) -> dict[st
     room = min(max_chars, MAX_CHARS)
     for mark in marks:
         with contextlib.suppress(ImageLost):  # serving or a trainer reports it
-            if len(text := _thumbnail(folder, mark.digest, PIXELS // len(marks))) <= room:
+            text = _thumbnail(folder, mark.digest, PIXELS // len(marks))
+            if len(text) <= room:
                 found[str(mark)], room = text, room - len(text)
     return found
 

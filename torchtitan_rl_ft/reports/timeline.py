@@ -45,7 +45,8 @@ class Timeline:
             return f"the monotonic clock restarted, {duration(gap_s, 1)} later by the wall clock"
         if event.mono_s > newest.mono_s:
             self._newest = event
-        if abs(jump_s := drift_s - self._drift_s) <= WALL_JUMP_S:
+        jump_s = drift_s - self._drift_s
+        if abs(jump_s) <= WALL_JUMP_S:
             return None
         self._drift_s = drift_s
         self.wall_jumps += 1

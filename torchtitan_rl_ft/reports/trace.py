@@ -300,7 +300,8 @@ class _RunTrace:
         self._samples.commit(event, began_us, self._steps)
         row = self._rows.get((event.step, event.batch), {})
         for counter, keys in COUNTERS.items():
-            if values := _known({key: row.get(key) for key in keys}):
+            values = _known({key: row.get(key) for key in keys})
+            if values:
                 self._job.counter(at_us, counter, values)
 
 

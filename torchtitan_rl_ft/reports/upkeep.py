@@ -55,7 +55,8 @@ async def keep_up(resolved: Resolved, events: EventSink) -> None:
             try:
                 if limit_bytes:
                     await asyncio.to_thread(shorten_logs, folder, limit_bytes, began_s)
-                if (size := await asyncio.to_thread(JsonlTail(folder.events).size)) >= done + every:
+                size = await asyncio.to_thread(JsonlTail(folder.events).size)
+                if size >= done + every:
                     done = size
                     await _condense_in_child(folder, log)
             except OSError as e:
@@ -100,7 +101,8 @@ def condense(resolved: Resolved) -> None:
         follower = follower_of(resolved, detail_s)
         follower.poll()
         offsets.append(follower.save())
-    if keep_mb := resolved.sections.observability.event_detail_mb:
+    keep_mb = resolved.sections.observability.event_detail_mb
+    if keep_mb:
         limit_details(resolved.run_folder.events, int(keep_mb * MB), min(offsets))
 
 

@@ -143,7 +143,8 @@ def with_penalties_in(scores: GroupScores, rewards: np.ndarray, log: RewardLog) 
     found = {name: list(own) for name, own in scores.items()}
     penalized = np.flatnonzero(log.get(PENALIZED, ()))
     for own in found.values():
-        if given := [score for score in own if score is not None]:
+        given = [score for score in own if score is not None]
+        if given:
             for i in penalized:
                 own[i] = min(float(rewards[i]), *given)
     return {**found, OVERLONG: log[OVERLONG]} if OVERLONG in log else found

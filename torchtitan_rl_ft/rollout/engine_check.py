@@ -56,7 +56,8 @@ class EngineCheck:
             await self._serving.check(self._timeout_s)
         except (ServingUnavailable, GenerationFailed) as e:
             logger.info("engines not checked: %s", e)
-        if (rollout := self._colocated) is not None:
+        rollout = self._colocated
+        if rollout is not None:
             try:
                 await self._serving.free_memory(
                     rollout.install_timeout_s, handover_timeout_s(rollout)

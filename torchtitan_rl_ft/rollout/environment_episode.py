@@ -456,7 +456,8 @@ class EnvironmentEpisode(Episode):
         if resumes and state.snapshot is not None:
             return await self._call(instance.restore(state.snapshot))
         mask = self._environment.pool.mask
-        if change := reset_difference(state.start, start, mask):
+        change = reset_difference(state.start, start, mask)
+        if change:
             return f"reset gave another prompt for the same seed: {change}"
         # With the recovery "resume", plain tool functions have no state to rebuild. An environment
         # class has state, and lacks a snapshot if an earlier job ran it with another recovery, so
@@ -489,7 +490,8 @@ class EnvironmentEpisode(Episode):
                 observation = await observe(state, number, step)
             except TooLong as e:
                 assert step.ask is not None
-                if cue := refusals.add(step.ask, e):
+                cue = refusals.add(step.ask, e)
+                if cue:
                     step = await self._call(instance.step({}, state.start.id, number, cue))
                 else:
                     step = replace(step, messages=[], done=True, ask=None)

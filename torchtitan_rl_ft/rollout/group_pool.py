@@ -399,7 +399,8 @@ class GroupPool:
             self._context.starvation.working()
 
     def _close_episodes(self, group_id: int) -> None:
-        if partial := self._playing.pop(group_id, None):
+        partial = self._playing.pop(group_id, None)
+        if partial:
             partial.close()
 
     def _commit_is_due(self) -> bool:

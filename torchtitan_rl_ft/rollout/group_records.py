@@ -42,7 +42,8 @@ class GroupRecords:
     def _whole(self, prompt_tokens: int, sample: Sample) -> SampleRecords:
         """Return a record for each token of the prompt and the sample, from position 0."""
         tokens = len(sample.output_ids)
-        if name := sample.records.missing(self._kinds, prompt_tokens - 1, tokens):
+        name = sample.records.missing(self._kinds, prompt_tokens - 1, tokens)
+        if name:
             raise ValueError(f"a sample lacks records of the kind {name!r}")
         whole = SampleRecords()
         for kind in self._kinds:

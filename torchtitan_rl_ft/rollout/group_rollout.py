@@ -350,7 +350,8 @@ class GroupRollout:
         if len(rewards) < 2:
             raise GroupFiltered(f"{FILTER}: fewer than two responses have a reward", group)
         mean = float(rewards.mean(dtype=np.float64))
-        if equal := what_is_equal(group.rewards, judged, self._context.config.rl):
+        equal = what_is_equal(group.rewards, judged, self._context.config.rl)
+        if equal:
             starvation.flat(mean)
             raise GroupFiltered(FLAT_GROUP if equal == "reward" else FLAT_ACCURACY, group)
         # Groups that were dropped for equal rewards reach no batch, so the next group that is kept
@@ -444,7 +445,8 @@ async def _sharing_requests(episodes: Sequence[Episode]) -> list[list[Episode]]:
     The episodes that are ready for their first reply, and have the same prompt, form one list.
     Every other episode gets a list of its own.
     """
-    if acting := [e.acting for e in episodes if e.acting]:
+    acting = [e.acting for e in episodes if e.acting]
+    if acting:
         await asyncio.wait(acting, return_when=asyncio.FIRST_COMPLETED)
         await asyncio.wait(acting, timeout=RESET_WAIT_S)
     idle = [e for e in episodes if e.acting is None or e.acting.done()]

@@ -78,13 +78,15 @@ class _Model:
     def encode(self, question: _Question) -> list[int]:
         """No text of a message becomes a control token. Raises ValueError, ConfigError."""
         style = self._style(json.dumps(question.chat_template_kwargs))
-        if not (ids := self._quoter.encode(style.prompt(question.messages, [], False, {}))):
+        ids = self._quoter.encode(style.prompt(question.messages, [], False, {}))
+        if not ids:
             raise ValueError("it is empty")
         return ids
 
     def _new_style(self, key: str) -> Style:
         arguments = json.loads(key)
-        if unused := sorted(arguments.keys() - self._chat.variables(arguments)):
+        unused = sorted(arguments.keys() - self._chat.variables(arguments))
+        if unused:
             raise ConfigError(
                 f"rl.reward: the chat template of Judge({self.name!r}) does not use {unused[0]!r}: "
                 "remove it from chat_template_kwargs"

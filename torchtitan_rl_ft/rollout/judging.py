@@ -143,7 +143,8 @@ async def open_environment(
         ConfigError: The environment cannot be started, or nothing would reward its episodes.
     """
     config = resolved.sections
-    if not (sections := config.environments):
+    sections = config.environments
+    if not sections:
         yield None
         return
     from torchtitan_rl_ft.task.data.opening import naming_set  # slow to import

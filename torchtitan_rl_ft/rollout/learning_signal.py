@@ -125,7 +125,8 @@ def _idle_parts(config: Sections, metrics: Path, steps: int) -> list[_Set | _Fun
         # A step that was trained again has several rows, and counts once.
         is_new = row.get("step") in unknown
         unknown.discard(row.get("step"))
-        if not (parts := [part for part in parts if not part.has_taught(row, is_new)]):
+        parts = [part for part in parts if not part.has_taught(row, is_new)]
+        if not parts:
             return []
     return [] if unknown else [part for part in parts if part.problem()]
 
@@ -197,7 +198,8 @@ class _Function:
         if f"rewards/{self.name}/failed" not in row or (own and f"{own}prompts" not in row):
             return False  # it was not called for this step
         self.steps += is_new
-        if (score := row.get(_mean_key(self.data_set, self.name))) is None:
+        score = row.get(_mean_key(self.data_set, self.name))
+        if score is None:
             return False
         accuracy = score if self.is_judge else None
         for key in (f"rewards/{self.name}/{each}" for each in reversed(LOGGED_AS)):
@@ -256,7 +258,8 @@ def _is_never_scored(name: str, journal: Journal, batches: int) -> bool:
         unscored = meta.get(f"{own}dropped_unscored", 0)
         if f"{own}reward/mean" in meta or meta.get(f"{own}dropped", 0) > unscored:
             return False
-        if not (count := count + bool(unscored or f"{own}prompts" in meta)):
+        count = count + bool(unscored or f"{own}prompts" in meta)
+        if not count:
             return False
     return count >= batches
 

@@ -33,7 +33,8 @@ class DiscardOrder(msgspec.Struct):
     @classmethod
     def read(cls, job: Resolved) -> DiscardOrder | None:
         """Raises ConfigError, OSError."""
-        if (content := read_if_exists(_path(job))) is None:
+        content = read_if_exists(_path(job))
+        if content is None:
             return None
         try:
             return msgspec.json.decode(content, type=cls)
@@ -55,7 +56,8 @@ class DiscardOrder(msgspec.Struct):
 def reissue_outdated(journal: Journal, job: Resolved) -> None:
     """Carry out an open order, before anything else uses the journal. The data source then draws
     and renders the same prompts again. Raises ConfigError, JournalError, OSError."""
-    if (order := DiscardOrder.read(job)) is None or order.number <= journal.last_order:
+    order = DiscardOrder.read(job)
+    if order is None or order.number <= journal.last_order:
         return
     step = order.step(journal.freed_through, len(journal.plan))
     reason = "a resume has changed how samples are generated or scored"

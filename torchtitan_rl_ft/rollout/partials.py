@@ -145,7 +145,8 @@ class PartialGroup:
 
     def clear(self) -> int:
         """Discard the tokens of all unfinished replies, and return how many there were."""
-        if tokens := self.tokens:
+        tokens = self.tokens
+        if tokens:
             self.add([SampleChunk(i, 0, [], [], []) for i in range(len(self.samples))])
         return tokens
 

@@ -120,7 +120,8 @@ class Replies:
                 samples = await context.serving.generate(request, on_chunks)
                 partial.complete(samples)
                 for sample in samples:
-                    if name := self._missing_kind(sample, template):
+                    name = self._missing_kind(sample, template)
+                    if name:
                         raise GenerationFailed(f"a sample lacks records of the kind {name!r}")
                 context.ledger.note_progress()
                 context.starvation.available()
@@ -199,7 +200,8 @@ class Replies:
             "max_new_tokens": first.max_reply_tokens,
             "stop_token_ids": list(self._context.codec.end_ids),
         }
-        if stop := [*config.rollout.stop_strings, *first.stop]:
+        stop = [*config.rollout.stop_strings, *first.stop]
+        if stop:
             sampling["stop"] = stop
         epoch = prompt.epoch
         offset = 0

@@ -183,7 +183,8 @@ class ResponseKeeper:
 
     def _write_step(self, step: int) -> None:
         """Decode the batch of `step`, and write its responses to the step's file."""
-        if (batch := self._journal.plan.get(step)) is None:
+        batch = self._journal.plan.get(step)
+        if batch is None:
             return
         codec = self._context.codec
         digest = batch.digest[:DIGEST_CHARS]
@@ -205,7 +206,8 @@ class ResponseKeeper:
         folder = self._context.run.images
         chars = self._files.max_chars // 4
         for response in itertools.islice(responses, 2 * EXTREMES):
-            if found := thumbnails(folder, text.whole_prompt(response.group), chars):
+            found = thumbnails(folder, text.whole_prompt(response.group), chars)
+            if found:
                 response.thumbnails = found
             yield response
         yield from responses

@@ -72,7 +72,8 @@ def _figures(groups: Sequence[AcceptedGroup], judges: Collection[str]) -> dict[s
     if scored:
         figures["reward/mean"] = fmean(reward for reward, _ in scored)
     logs = [log for _, log in scored if log is not None]
-    if found := accuracies(logs, judges):
+    found = accuracies(logs, judges)
+    if found:
         marks = [min(max(mark, 0.0), 1.0) for mark in found if mark is not None]
         figures["accuracy"] = sum(marks) / (len(marks) + len(scored) - len(logs))
     return figures

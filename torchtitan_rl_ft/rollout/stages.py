@@ -40,7 +40,8 @@ def border_of_role(job: Resolved) -> Border | None:
     if not journaling(job.sections.rollout):
         scored = read_if_exists(folder_of(run) / _SCORED_RUN)
         return None if scored is None else Border(*json.loads(scored))
-    if (order := DiscardOrder.read(job)) is None:
+    order = DiscardOrder.read(job)
+    if order is None:
         return None
     journal = StoredRun(run.journal)
     sealed = journal.last_sealed_step()

@@ -46,7 +46,8 @@ class Teacher:
         for sequence in np.flatnonzero(np.isfinite(arrays["rewards"])[episode_of(arrays)]):
             start = offsets[sequence]
             await turn(int(offsets[sequence + 1] - start))
-            if len(own := np.flatnonzero(sampled[start : offsets[sequence + 1]])):
+            own = np.flatnonzero(sampled[start : offsets[sequence + 1]])
+            if len(own):
                 first, end = int(own[0]), int(own[-1]) + 1
                 digest = xxhash.xxh3_128_digest(tokens[start : start + end].tobytes())
                 equal_sequences[first, end, digest].append(start)

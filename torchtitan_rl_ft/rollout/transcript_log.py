@@ -80,7 +80,8 @@ def _end_of_last_line(fd: int, end: int) -> int:
     """A killed writer or a full disk can leave a part of a line after it."""
     while end:
         start = max(0, end - 4096)
-        if (newline := os.pread(fd, end - start, start).rfind(b"\n")) >= 0:
+        newline = os.pread(fd, end - start, start).rfind(b"\n")
+        if newline >= 0:
             return start + newline + 1
         end = start
     return 0

@@ -254,7 +254,8 @@ class ServingService:
     @property
     def version(self) -> int:
         """The version that engines must serve, or 0 before the first publish."""
-        return current.number if (current := self.versions.current) is not None else 0
+        current = self.versions.current
+        return current.number if current is not None else 0
 
     async def wait_version(self, after: int, timeout_s: float) -> dict[str, Any]:
         """The current version, once it is above `after` and served, or at the timeout."""
@@ -266,7 +267,8 @@ class ServingService:
         if self._shared.version > max(after, 0) and not served():
             self.pool.take_memory_back()  # the caller sends no request until an engine is back
         await self._changes.wait_until(served, timeout_s)
-        if (current := self.versions.current) is None:
+        current = self.versions.current
+        if current is None:
             return {"version": 0, "step": None, "token": None, "serving": 0}
         serving = self.pool.answering(current.number)
         return {"version": current.number, **current.version.to_json(), "serving": serving}

@@ -49,7 +49,8 @@ def routes(service: ServingService, forget_samples: Callable[[], None]) -> list[
             images = [await service.sampler.images(prompt, POLICY) for prompt in prompts]
             # Each prompt with images is a request of its own, which bounds the files in memory.
             parts: list[Any] = [([i], files()) for i, files in enumerate(images) if files]
-            if plain := [i for i, files in enumerate(images) if not files]:
+            plain = [i for i, files in enumerate(images) if not files]
+            if plain:
                 parts.append((plain, None))
             late = asyncio.Event()
             own, joined = (

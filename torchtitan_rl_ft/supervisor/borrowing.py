@@ -90,7 +90,8 @@ class BorrowedSlots:
     async def on_first_commit(self, group: str) -> None:
         """Return a slot without devices, which the group does not use. A slot with devices stays
         borrowed while the group computes on them."""
-        if (borrowed := self._by_group.get(group)) is not None and not borrowed.devices:
+        borrowed = self._by_group.get(group)
+        if borrowed is not None and not borrowed.devices:
             await self.give_back(group)
 
     async def give_back(self, group: str) -> None:

@@ -152,7 +152,8 @@ def graceful_exit(resolved: Resolved, secret: str) -> GracefulExit | None:
 
     def url() -> str:
         """Raises at once, because this process cannot exit while a request is being retried."""
-        if (role := folder.role("rollout")) is None or not role.alive():
+        role = folder.role("rollout")
+        if role is None or not role.alive():
             raise RoleUnreachable("rollout is not running")
         return role.url
 

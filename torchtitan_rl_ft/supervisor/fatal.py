@@ -38,7 +38,8 @@ def declare(folder: RunFolder, exit_code: int, cause: str) -> bool:
 
 def declared(folder: RunFolder) -> Fatal | None:
     with pause.skippable():
-        if (content := read_if_exists(folder.live / FILE)) is not None:
+        content = read_if_exists(folder.live / FILE)
+        if content is not None:
             return Fatal(**json.loads(content))
     return None
 

@@ -168,7 +168,8 @@ class HangDetector:
 
     def _verdict(self, part: Part) -> tuple[list[PhaseRecord], Overdue | None]:
         for observed in sorted(part.seen, key=lambda o: -o.silent_s):
-            if late := judge(observed, self._limits):
+            late = judge(observed, self._limits)
+            if late:
                 # The rank that expires first may only be waiting for another.
                 still = (o.record for o in part.seen if o.still_s > late.limit_s / 2)
                 due = [r for r in still if self._may_hold_up(r, observed.record)]
@@ -204,7 +205,8 @@ class HangDetector:
 
     async def _call(self, record: PhaseRecord, *call: Any) -> Any:
         there = (p for p in self._places() if p.node == record.host and not p.lost)
-        if (place := next(there, None)) is not None:
+        place = next(there, None)
+        if place is not None:
             with contextlib.suppress(PlaceLost):
                 return await place.call(*call)
         elif record.host == socket.gethostname():

@@ -117,7 +117,8 @@ class JobSupervisor:
     def final_outcome(self, outcome: JobOutcome) -> JobOutcome:
         """Call it last in the event loop. A shutdown's SIGTERM may have followed its SIGHUP only
         during the clean-up or the last upload, and still asks for a requeue."""
-        if (graceful := self.job.graceful) is None or not graceful.asked:
+        graceful = self.job.graceful
+        if graceful is None or not graceful.asked:
             return outcome
         # The loop's end would restore the default action, and the summary is still to come.
         asyncio.get_running_loop().remove_signal_handler(signal.SIGHUP)
@@ -180,7 +181,8 @@ class JobSupervisor:
                 cause = "stopped before its first step: start it again"  # nothing to save
                 return job.end(JobOutcome(ExitCode.REQUEUE, cause, planned=True))
             now_s, workers = clock.now(), job.workers
-            if role := self._minimums.culprit(job.roles.values(), now_s, trained=trained):
+            role = self._minimums.culprit(job.roles.values(), now_s, trained=trained)
+            if role:
                 role.fail_job()
             if workers and all(now_s - (w.finished_s or now_s) > limit_s for w in workers):
                 raise TimeoutError(
@@ -213,7 +215,8 @@ class JobSupervisor:
 
     def _saves_on(self, signum: signal.Signals) -> bool:
         """Start the graceful exit, unless this signal must end the job at once."""
-        if (graceful := self.job.graceful) is None:
+        graceful = self.job.graceful
+        if graceful is None:
             return False
         if signum == signal.SIGHUP:
             graceful.on_sighup(self._abandon_graceful_exit)

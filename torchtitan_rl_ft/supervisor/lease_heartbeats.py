@@ -44,7 +44,8 @@ class LeaseWatch:
         before, self._first_seen_s = self._first_seen_s, {}
         holding = []
         for member in self._leases.members():
-            if (lease := self._leases.read(member)) is None:
+            lease = self._leases.read(member)
+            if lease is None:
                 continue
             renewal = (member, lease.renewed_ns)
             self._first_seen_s[renewal] = before.get(renewal, now_s)

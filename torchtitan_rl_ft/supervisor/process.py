@@ -301,7 +301,8 @@ class SupervisedProcess(ABC):
         if phase == "fault":
             if any(place.lost for place in self.places) or not pause.excuses_failure():
                 self._blame_nodes(cause)
-            if lost := [place for place in self.places if place.lost]:
+            lost = [place for place in self.places if place.lost]
+            if lost:
                 self.policy.blameless = True
                 silent_s = round(time.monotonic() - lost[0].heard_mono_s, 3)
                 fields |= {
@@ -341,7 +342,8 @@ class SupervisedProcess(ABC):
             return
         for place in self.places:
             with contextlib.suppress(PlaceLost):
-                if here := await place.call(until_gone, survivors, 0.0):
+                here = await place.call(until_gone, survivors, 0.0)
+                if here:
                     self._hold(place, Stuck(here, place.gpus, place.node))
         await self.release_places()
 
@@ -461,6 +463,7 @@ class SupervisedProcess(ABC):
 
     def emit(self, kind: Kind, **fields: Any) -> None:
         """Emit an event with this process as its subject, and with its nodes on a cluster."""
-        if nodes := [place.node for place in self.places if place.node]:
+        nodes = [place.node for place in self.places if place.node]
+        if nodes:
             fields["nodes"] = nodes
         self._events.emit(kind, subject=self.name, **fields)

@@ -32,7 +32,8 @@ def settle(resolved: Resolved) -> Resolved:
     if JOB_CONFIG_ENV not in os.environ:
         return resolved
     signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})  # Ray blocks it
-    if (source := working_directory(resolved)) is None:
+    source = working_directory(resolved)
+    if source is None:
         return resolved
     cwd, run = Path.cwd(), resolved.run_folder.path
     copy = run / COPY

@@ -159,7 +159,8 @@ class RestartPolicy:
     def standstill(self) -> Standstill:
         if self.progress is None:
             return Standstill(0)
-        if (progress := self.progress()) > self._standstill.progress:
+        progress = self.progress()
+        if progress > self._standstill.progress:
             self._standstill = Standstill(progress)
         return self._standstill
 

@@ -191,7 +191,8 @@ class Role(SupervisedProcess):
         ev.emit(self, ev.Escalate, phase=Rung.JOB, cause=outcome.cause)
 
     async def wait_for_start(self) -> bool:
-        if (verdict := self._verdict) is None:
+        verdict = self._verdict
+        if verdict is None:
             if self.wanted and self.spec.adopt is not None:
                 self.attach(await self.launcher.find(*self.spec.adopt))
                 self.start_number = self._job.folder.next_start_number(self.name) - 1
@@ -374,7 +375,8 @@ class Role(SupervisedProcess):
             outcome = JobOutcome(verdict.exit_code, cause, last_lines(process.log))
             self.failure = time.monotonic(), outcome
         self.exited(phase, how, returncode, attempt=self.start_number)
-        if survivors := await self._end(process):
+        survivors = await self._end(process)
+        if survivors:
             await self.fence(survivors)
             with unless_storage_fails():
                 revoke_claims(self._job.folder, self.name)
@@ -400,7 +402,8 @@ class Role(SupervisedProcess):
         """If this role runs the user's code in workers, let them clean up."""
         if self.kind is RoleKind.DRIVER:
             run, timeout_s = self._job.folder.path, self._job.cleanup_timeout_s
-            if killed := await end_workers(run, names, timeout_s, began_mono_s, hurry):
+            killed = await end_workers(run, names, timeout_s, began_mono_s, hurry)
+            if killed:
                 ev.emit(self, ev.Warn, cause=killed)
 
     def left_here(self, survivors: Sequence[ProcessId]) -> Stuck:

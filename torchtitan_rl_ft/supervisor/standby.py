@@ -98,7 +98,8 @@ class Standbys:
         eligible = [s for s in self._up.values() if only in (None, s.name)]
         standby = choose(eligible, self._ready)
         if standby is None:
-            if waiting := sorted(s.name for s in eligible if not s.taken):
+            waiting = sorted(s.name for s in eligible if not s.taken)
+            if waiting:
                 cause = f"{', '.join(waiting)} not ready: restarting {group}"
                 ev.emit(self._events, ev.Warn, cause=cause, subject=group)
             return None

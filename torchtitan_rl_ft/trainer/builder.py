@@ -153,7 +153,8 @@ def build_loop(
         learner.state_check.verify()
 
     transport, dumps = rank.transport(after_write), None
-    if template := config.rollout.save_debug_train_data:
+    template = config.rollout.save_debug_train_data
+    if template:
         cap = config.loss.ratio_cap
         dumps = TrainDumps(template, rank.run_folder, cap, rank.events, rank.fence)
     return Loop(

@@ -64,7 +64,8 @@ class FrozenTower(torch.nn.Module):
 
             encoder = ImageEncoder(self._model, self._device, self._dtype)
             self.encoder, self._loaded_hashes = encoder, hashes(encoder.state_dict())
-        if (features_TD := self._features.pop(image, None)) is None:
+        features_TD = self._features.pop(image, None)
+        if features_TD is None:
             features_TD = self.encoder(read_image(self._images, image.digest), image)
         self._features[image] = features_TD
         return features_TD

@@ -91,7 +91,8 @@ class GroupLink:
         except Exception as e:
             failures(f"{type(e).__name__}: {e}")
             raise
-        if others := failures(""):
+        others = failures("")
+        if others:
             raise PeerRankFailed(others[0])
         return value
 

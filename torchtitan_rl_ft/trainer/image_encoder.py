@@ -25,7 +25,8 @@ class ImageEncoder(torch.nn.Module):
     def __init__(self, folder: Path, device: torch.device, dtype: torch.dtype) -> None:
         """Draws no random numbers. Raises ModelConfigError, OSError."""
         super().__init__()
-        if (vision := vision_of(folder)) is None:
+        vision = vision_of(folder)
+        if vision is None:
             raise ModelConfigError(f"{folder} cannot take the batch's images: use {SEEING_NAMES}")
         self.vision, self._device, self._dtype = vision, device, dtype
         self._processor = image_processor(folder)

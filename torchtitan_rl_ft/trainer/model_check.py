@@ -87,7 +87,8 @@ def check_model(
         if is_over or check.may_blame_an_engine(batch, engines, origins):
             found = check.problem(batch, None)
     model.discard()
-    if problem := link.broadcast(found):
+    problem = link.broadcast(found)
+    if problem:
         raise ModelConfigError(
             f"{problem}. Correct that and use a new job.dump_folder, or raise "
             "recovery.logprob_tolerance to train anyway"
@@ -111,7 +112,8 @@ class ModelCheck:
         packed = self.logprobs(pieces, np.arange(3))
         alone = np.sum([self.logprobs(pieces, np.array([i])) for i in range(3)], axis=0)
         gaps = (packed - alone)[pieces.arrays["loss_mask"] > 0]
-        if found := self._excess("a micro-batch and its separate samples", gaps, self.precision):
+        found = self._excess("a micro-batch and its separate samples", gaps, self.precision)
+        if found:
             return f"{found}. A layer ignores the attention mask or the positions, or is random"
         return self._engine_problem(batch, samples, engines) if engines else None
 
@@ -132,7 +134,8 @@ class ModelCheck:
         tokens = np.concatenate([np.arange(offsets[i], offsets[i + 1]) for i in samples])
         tokens = tokens[weights[tokens] > 0]
         gaps = self.logprobs(batch, samples)[tokens] - batch.arrays["logprobs"][tokens]
-        if found := self._excess("the trainer and the engines", gaps, self.precision, engines):
+        found = self._excess("the trainer and the engines", gaps, self.precision, engines)
+        if found:
             return f"{found}. Likely causes are rollout.engine_args and the model's config.json"
         return None
 

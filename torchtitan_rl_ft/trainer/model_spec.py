@@ -69,7 +69,8 @@ def build_model_spec(
     )
     if custom is None:
         return spec
-    if why := next(_why_not_publishable(custom, spec), None):
+    why = next(_why_not_publishable(custom, spec), None)
+    if why:
         raise ModelConfigError(
             f"the registry function's model_spec cannot be published to engines that serve "
             f"{hf_assets_path}: {why}. Remove it, or start from {__name__}.build_model_spec and "

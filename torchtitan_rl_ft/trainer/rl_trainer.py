@@ -157,7 +157,8 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
         share_tied_shards(self.model_parts)
         hold_final_rate(self.lr_schedulers, config.lr_scheduler.total_steps or training.steps)
         outer = None
-        if (method := config.fault_tolerance.semi_sync_method) is not None:
+        method = config.fault_tolerance.semi_sync_method
+        if method is not None:
             outer = outer_optimizer(self.model_parts, method, config.fault_tolerance)
         self.state = LiveState(
             self.model_parts, self.optimizers, self.lr_schedulers, outer.tensors if outer else dict
@@ -186,7 +187,8 @@ class RLFaultTolerantTrainer(FaultTolerantTrainer):
         if standby.is_standby():
             trim_heap()
         # A standby waits here. Everything below depends on the replica id.
-        if (promotion := standby.wait_for_promotion(standby.BUILT)) is not None:
+        promotion = standby.wait_for_promotion(standby.BUILT)
+        if promotion is not None:
             self.config.fault_tolerance.replica_id = promotion.replica_id
             self.ft_manager.set_replica_id(promotion.replica_id)
             self._handle_signals(self.config)

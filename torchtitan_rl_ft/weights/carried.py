@@ -19,7 +19,8 @@ def carried_tensors(folder: str | Path) -> dict[str, torch.Tensor]:
     for name in weight_files(Path(folder)) if model.carried else ():
         with safe_open(Path(folder, name), framework="pt") as file:
             for stored in file.offset_keys():
-                if (released := model.released_name(stored)).startswith(model.carried):
+                released = model.released_name(stored)
+                if released.startswith(model.carried):
                     found[released] = file.get_tensor(stored)
     return found
 
@@ -31,6 +32,7 @@ def carry_the_same(first: str | Path, second: str | Path) -> bool | None:
         ours, theirs = carried_tensors(first), carried_tensors(second)
     except (ModelConfigError, OSError, SafetensorError):
         return None
-    if not (names := ours.keys() & theirs.keys()):
+    names = ours.keys() & theirs.keys()
+    if not names:
         return None
     return all(torch.equal(ours[n].bfloat16(), theirs[n].bfloat16()) for n in names)

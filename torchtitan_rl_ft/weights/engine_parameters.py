@@ -102,7 +102,8 @@ def engine_parameters(
 def padded_for_cpu(name: str, shape: Sequence[int], raw: Any) -> Any:
     """The bytes that an engine on a CPU holds for the HF tensor with the bytes `raw`."""
     runs, width = _inner_width(name, shape)
-    if not (missing := -width % CPU_WIDTH_PADDING):
+    missing = -width % CPU_WIDTH_PADDING
+    if not missing:
         return raw
     units = np.frombuffer(raw, np.uint8).reshape(runs, width, -1)
     return np.pad(units, ((0, 0), (0, missing), (0, 0))).tobytes()
@@ -111,7 +112,8 @@ def padded_for_cpu(name: str, shape: Sequence[int], raw: Any) -> Any:
 def shape_on_cpu(name: str, shape: Sequence[int]) -> Sequence[int]:
     """Return the shape of the bytes that `padded_for_cpu` returns."""
     runs, width = _inner_width(name, shape)
-    if not (missing := -width % CPU_WIDTH_PADDING):
+    missing = -width % CPU_WIDTH_PADDING
+    if not missing:
         return shape
     if name.endswith("down_proj.weight"):
         return runs, width + missing
@@ -135,7 +137,8 @@ def _inner_width(name: str, shape: Sequence[int]) -> tuple[int, int]:
 def _engine_name(name: str) -> tuple[str, int]:
     """(parameter, place in it) of an HF tensor."""
     words = name.split(".")
-    if (expert := expert_index(name)) is not None and words[-2] in _STACKED:
+    expert = expert_index(name)
+    if expert is not None and words[-2] in _STACKED:
         stacked, place = _STACKED[words[-2]]
         return ".".join([*words[:-3], stacked]), 2 * expert + place
     if len(words) >= 2 and words[-2] in _FUSED:

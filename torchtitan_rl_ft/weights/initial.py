@@ -32,7 +32,8 @@ def policy_directory(source: Path, target: Path, *, step: int, token: str) -> st
     """
     version = Version(step, token)
     with suppress(WeightsInvalid):
-        if (manifest := read_manifest(target)).version == version:
+        manifest = read_manifest(target)
+        if manifest.version == version:
             return manifest.digest
     try:
         weights = files.weight_files(source)

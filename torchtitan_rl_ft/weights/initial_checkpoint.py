@@ -48,7 +48,8 @@ class InitialCheckpoint:
     def of_run(cls, job: Resolved) -> InitialCheckpoint | None:
         """The recorded one, at the job's path if it has moved there. Raises ConfigError,
         OSError."""
-        if (content := read_if_exists(path := metadata_folder(job) / RECORD_FILE)) is None:
+        content = read_if_exists(path := metadata_folder(job) / RECORD_FILE)
+        if content is None:
             return None
         try:
             found = msgspec.json.decode(content, type=cls)

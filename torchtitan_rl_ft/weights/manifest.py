@@ -307,7 +307,8 @@ def hash_files(paths: Iterable[Path]) -> dict[str, TensorEntry]:
 def checkpoint_manifest(directory: Path) -> Manifest:
     """Compute the manifest of a Hugging Face checkpoint that was never published, as step 0 with
     an empty history id. Reads all weights. Raises WeightsInvalid."""
-    if not (tensors := hash_files(checkpoint_files(directory))):
+    tensors = hash_files(checkpoint_files(directory))
+    if not tensors:
         raise WeightsInvalid(f"{directory} holds no weights (*.safetensors)")
     return Manifest(Version(0, ""), tensors)
 
@@ -376,7 +377,8 @@ def open_tensors(directory: Path, manifest: Manifest) -> FolderTensors:
                     f"tensor {name} is {found.dtype} {found.shape}, "
                     f"the manifest says {entry.dtype} {entry.shape}"
                 )
-        if extra := {n for f in files.values() for n in f.tensors} - set(manifest.tensors):
+        extra = {n for f in files.values() for n in f.tensors} - set(manifest.tensors)
+        if extra:
             raise TensorFileError(f"tensor {min(extra)} is not in the manifest")
     except (OSError, TensorFileError) as e:
         opened.close()

@@ -30,7 +30,8 @@ def encode(old: memoryview, new: memoryview) -> bytes | None:
     changed = before != after
     if PLANES * np.count_nonzero(changed) >= len(new):
         return None
-    if not len(at := np.flatnonzero(changed)):
+    at = np.flatnonzero(changed)
+    if not len(at):
         return b""
     gaps = np.diff(at, prepend=0).astype("<u4")
     steps = (after.take(at) - before.take(at)).view("<i2")

@@ -42,7 +42,8 @@ class Changes:
         loop = asyncio.get_running_loop()
         end = loop.time() + timeout_s
         while not predicate():
-            if (left := end - loop.time()) <= 0:
+            left = end - loop.time()
+            if left <= 0:
                 return False
             await self.next(left)
         return True

@@ -301,6 +301,7 @@ def _summed(entries: Iterable[Entry], start_s: float, end_s: float) -> list[Entr
     """One entry per verdict, spread evenly over the period."""
     slot_s: dict[TimeUse, float] = defaultdict(float)
     for entry in entries:
-        if (inside_s := min(entry.end_s, end_s) - max(entry.start_s, start_s)) > 0:
+        inside_s = min(entry.end_s, end_s) - max(entry.start_s, start_s)
+        if inside_s > 0:
             slot_s[entry.verdict] += entry.weight * inside_s
     return [Entry(start_s, end_s, s / (end_s - start_s), v) for v, s in slot_s.items()]

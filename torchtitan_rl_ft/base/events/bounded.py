@@ -69,7 +69,8 @@ class Durations:
 
     def _ranked(self, rank: int) -> float:
         for seconds, count in sorted(self._counts.items()):
-            if (rank := rank - count) <= 0:
+            rank = rank - count
+            if rank <= 0:
                 return seconds
         raise ValueError("the sample is empty")
 

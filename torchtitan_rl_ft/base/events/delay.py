@@ -120,7 +120,8 @@ class Delay:
             self._down_since_s = None
 
     def _started(self, subject: str, at_s: float) -> None:
-        if (since_s := self._starting_s.pop(subject, None)) is not None:
+        since_s = self._starting_s.pop(subject, None)
+        if since_s is not None:
             self._disturbances.append(Interval(since_s, at_s))
 
     def _run(self, event: ev.Run) -> None:

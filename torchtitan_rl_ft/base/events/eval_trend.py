@@ -90,7 +90,8 @@ class EvalTrend:
         self.new = []
         for name, figures in {**event.sets, "": event}.items():
             trend = self._sets.setdefault(name, SetTrend(name))
-            if (score := _score(event.step, figures)) and (fall := trend.add(score)):
+            score = _score(event.step, figures)
+            if score and (fall := trend.add(score)):
                 self.new.append(fall)
 
 

@@ -36,7 +36,8 @@ def encode(record: dict[str, Any]) -> bytes:
 def figures(file: BinaryIO) -> dict[str, Any]:
     """Everything but the answers, which are not read. Raises ValueError."""
     text = _head(file)
-    if (size := os.fstat(file.fileno()).st_size) > len(text):
+    size = os.fstat(file.fileno()).st_size
+    if size > len(text):
         file.seek(max(len(text), size - _TAIL_BYTES))
         text += _START + _END + file.read().partition(_END)[2]
     record = json.loads(text)
@@ -68,7 +69,8 @@ def metrics(record: dict[str, Any]) -> dict[str, Any]:
 
 def answers(file: BinaryIO) -> Iterator[dict[str, Any]]:
     """Of a file that has `figures`. Raises ValueError."""
-    if len(text := _head(file)) == file.tell():
+    text = _head(file)
+    if len(text) == file.tell():
         yield from json.loads(text)["answers"]
     lines = []
     for line in file:

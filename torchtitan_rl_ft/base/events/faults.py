@@ -232,7 +232,8 @@ class Faults:
         If the part has an open outage, it counts as down until that outage ends.
         """
         self._joins[name] = record
-        if (outage := self._outages.open.get(name)) is not None:
+        outage = self._outages.open.get(name)
+        if outage is not None:
             self._awaited[name] = outage
             record.down.add(name)
         return record

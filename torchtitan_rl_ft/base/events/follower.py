@@ -43,7 +43,8 @@ class RunFollower:
 
     def restore(self) -> None:
         """Replace `model` by the run's cached model, if that has read further."""
-        if (found := model_cache.load(self.folder, self.model, self._events.offset)) is not None:
+        found = model_cache.load(self.folder, self.model, self._events.offset)
+        if found is not None:
             model, (self._events.offset, self._metrics.offset, self._events.unreadable) = found
             model.job, model.measures_ettr = self.model.job, self.model.measures_ettr
             self.model = model
@@ -66,7 +67,8 @@ class RunFollower:
             return
         for path in board.events():
             with suppress(FileNotFoundError):
-                if (event := parse_event(path.read_bytes())) and event.cause == pause.cause():
+                event = parse_event(path.read_bytes())
+                if event and event.cause == pause.cause():
                     self.add_unwritten(event)
 
     def read(self) -> Iterator[None]:
@@ -98,7 +100,8 @@ class RunFollower:
         """Apply an event that the log lacks. Its line is skipped if it is written later."""
         self._unwritten.add((event.pid, event.mono_s))
         with suppress(ValueError):  # as for a line
-            if (typed := decode_line(event.to_line())) is not None:
+            typed = decode_line(event.to_line())
+            if typed is not None:
                 self._apply(typed)
 
     def _apply(self, event: TypedEvent) -> None:

@@ -266,7 +266,8 @@ def read_events(
     os.stat(path)  # a missing file is an error
     for block, _ in log_blocks(Path(path)):
         for line in io.BytesIO(block):
-            if (event := parse_event(line)) is not None:
+            event = parse_event(line)
+            if event is not None:
                 yield event
             else:
                 on_unread(line)

@@ -68,7 +68,8 @@ def forget_metrics(folder: RunFolder) -> None:
     """Make the stored models read all metrics again, so that they outlast a change of that file.
     Raises OSError."""
     for path in list(folder.path.glob("snapshots/[!.]*")):
-        if found := _load(folder, path, after=0):
+        found = _load(folder, path, after=0)
+        if found:
             save(folder, found[0], found[1]._replace(metrics=0))
 
 

@@ -10,7 +10,8 @@ from torchtitan_rl_ft.base.events.log import first_line
 
 def on_nodes(nodes: Iterable[str | None]) -> str:
     """Text to append to the name of a process. Empty if it runs on the supervisor's host."""
-    return f" on {names}" if (names := first_line(", ".join(filter(None, nodes)))) else ""
+    names = first_line(", ".join(filter(None, nodes)))
+    return f" on {names}" if names else ""
 
 
 class Nodes:
@@ -33,7 +34,8 @@ class Nodes:
             case ev.Exit(drained_node=str(node)):
                 self.states[node] = "drained"
             case ev.Exit(lost_node=str(node)):
-                if is_new := self.states.get(node) != "lost":
+                is_new = self.states.get(node) != "lost"
+                if is_new:
                     self.states[node] = "lost"
                     self.total_losses += 1
                 return is_new

@@ -43,7 +43,8 @@ class SampleCosts:
                 self._in_flight.clear()
             case ev.Accept():
                 self._in_flight.discard(event.group)
-                if (outage := self._interrupted.pop(event.group, None)) and event.episodes:
+                outage = self._interrupted.pop(event.group, None)
+                if outage and event.episodes:
                     kept = max(0, self._samples_per_group - int(event.episodes.get("restarts", 0)))
                     outage.samples_replayed = max(0, outage.samples_replayed - kept)
             case ev.Seal():
@@ -56,7 +57,8 @@ class SampleCosts:
                 self._refused.clear()
                 self._charged.clear()
             case ev.Refuse(batch=int(batch)):
-                if trainers := [o for o in open_.values() if o.role == "trainer"]:
+                trainers = [o for o in open_.values() if o.role == "trainer"]
+                if trainers:
                     self._charge(trainers[-1], batch)
                 else:
                     self._refused.add(batch)

@@ -150,7 +150,8 @@ class Outages:
     def _begin(self, name: str, cause: str, began_s: float) -> Outage:
         """Open an outage, or return the open one if the process has not been replaced since."""
         subject = self._subjects[name]
-        if (last := self.open.get(name)) is not None:
+        last = self.open.get(name)
+        if last is not None:
             if not subject.respawned:
                 return last
             last.overtaken, last.until_s = True, max(last.began_s, began_s)
@@ -173,7 +174,8 @@ class Outages:
         return outage
 
     def _close(self, name: str, at_s: float) -> None:
-        if (outage := self.open.pop(name, None)) is None:
+        outage = self.open.pop(name, None)
+        if outage is None:
             return
         subject = self._subjects[name]
         outage.done_s = outage.until_s = max(outage.began_s, at_s)
@@ -267,7 +269,8 @@ class Outages:
             subject.retired_s = None
         if event.new != "serving":
             return
-        if (lost := self._replaces.pop(name, None)) is not None:
+        lost = self._replaces.pop(name, None)
+        if lost is not None:
             self._subjects[lost].version = subject.version
             self._close(lost, event.mono_s)
         elif name in self.open and (
@@ -290,7 +293,8 @@ class Outages:
         subject.writer, subject.last_s = event.writer, at_s
         if isinstance(event, ev.Phase):
             subject.computing_step = event.step if event.phase in COMPUTES else None
-        if (outage := self.open.get(name)) is not None and not _overtaken(event, outage):
+        outage = self.open.get(name)
+        if outage is not None and not _overtaken(event, outage):
             works = _rollout_works if name == "rollout" else _trainer_works
             if works(subject, outage, event):
                 self._close(name, at_s)

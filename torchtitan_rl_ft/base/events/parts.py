@@ -87,7 +87,8 @@ def limit_details(log: Path, keep_bytes: int, read_until: int) -> None:
 
 
 def _start(log: Path, number: int, ahead: int = 0) -> None:
-    if not (path := part_path(log, number, "start")).exists():
+    path = part_path(log, number, "start")
+    if not path.exists():
         write_atomic(path, b"%d" % (log.stat().st_size + ahead))
 
 
@@ -125,7 +126,8 @@ class Appender:
 
 def write_waiting(board: Board, log: Path) -> None:
     """Move the lines that wait on the board to the log. Raises OSError."""
-    if not (waiting := board.events()):
+    waiting = board.events()
+    if not waiting:
         return
     with contextlib.closing(_Files(log)) as files:
         for path in waiting:

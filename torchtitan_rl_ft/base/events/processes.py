@@ -186,7 +186,8 @@ class Processes:
     def _fault(self, event: ev.Fault) -> None:
         for part in event.parts if event.has_symptom else [event.subject]:
             name = part.partition(".")[0]
-            if process := self.engines.get(name) or self.roles.get(name):
+            process = self.engines.get(name) or self.roles.get(name)
+            if process:
                 process.reason = reason_of(event)
 
     def _exit(self, event: ev.Exit) -> None:

@@ -177,7 +177,8 @@ def _verdict(slot: SlotRecord, now: _Moment) -> TimeUse:
         return TimeUse(False, False, slot.role, "wait")
     if own is not None and own.outage.injected not in PARTIAL_FAULTS and own.phase != "redo":
         return _charge(own)
-    if (blocker := _blocks_step(now)) is not None:
+    blocker = _blocks_step(now)
+    if blocker is not None:
         return _charge(blocker)
     if now.useful:
         return TimeUse(True, True)
@@ -188,7 +189,8 @@ def _verdict(slot: SlotRecord, now: _Moment) -> TimeUse:
         return TimeUse(
             False, slot.role == "engine", down.outage.role if down else slot.role, "redo"
         )
-    if (down := own or _keeps_idle(slot, now)) is not None:
+    down = own or _keeps_idle(slot, now)
+    if down is not None:
         return _charge(down)
     if now.replays or (now.stalled and now.any_replays):
         return REPLAYS

@@ -123,7 +123,8 @@ class Slots:
 
     def add(self, event: ev.TypedEvent) -> None:
         name = event.name if event.role == "trainer" else event.subject
-        if (role := slot_role(name)) is not None:
+        role = slot_role(name)
+        if role is not None:
             if name not in self.slots:
                 since_s = event.mono_s if self._start_s is None else self._start_s
                 ranks = self._ranks.get(name, self._ranks.get(role, 1.0))
@@ -154,7 +155,8 @@ class Slots:
                     slot.away_s = slot.since_s
             case ev.Promote() if slot.role == "engine":
                 slot.come_back(at_s)
-                if (lost := self.slots.get(event.replaces or "")) is not None:
+                lost = self.slots.get(event.replaces or "")
+                if lost is not None:
                     lost.away_s = at_s  # it becomes the standby
                     slot.took_over.append((lost.name, at_s))
             case ev.Move(tokens=0, refusals=0) if (group := event.group) is not None:
@@ -253,7 +255,8 @@ class Slots:
         for group in event.group_ids:
             self._moved.pop(group, None)
             self._interrupted.pop(group, None)
-            if (issued_s := self._issued_s.pop(group, None)) is not None:
+            issued_s = self._issued_s.pop(group, None)
+            if issued_s is not None:
                 self.lost.append(EngineWork(issued_s, event.mono_s))
             self.lost += self._unsealed.pop(group, [])
 

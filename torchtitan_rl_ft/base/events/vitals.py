@@ -48,7 +48,8 @@ class PeakCurve:
 
     def discard_from(self, step: int) -> None:
         while self._spans and self._spans[-1][-1][0] >= step:
-            if kept := [point for point in self._spans.pop() if point[0] < step]:
+            kept = [point for point in self._spans.pop() if point[0] < step]
+            if kept:
                 self._spans.append(kept)
 
     def _append(self, points: list[Point]) -> None:
@@ -87,7 +88,8 @@ class Vitals:
 
     def add(self, row: Row) -> None:
         """A step that comes again undoes the later ones, also of engines that its row lacks."""
-        if (step := row["step"]) <= self._step:
+        step = row["step"]
+        if step <= self._step:
             for curve in (*self.curves.values(), *self.engine_gaps.values()):
                 curve.discard_from(step)
             for means in (*self.rewards.values(), *self.sets.values()):
@@ -100,9 +102,11 @@ class Vitals:
             if found and found[2] == "reward/mean" and row[found[0]] is not None:
                 self.sets.setdefault(found[1], Curve()).add(step, row[found[0]])
         for name, key in VITALS.items():
-            if (value := row.get(key)) is not None:
+            value = row.get(key)
+            if value is not None:
                 self.curves[name].add(step, value)
-        if calls := row.get("episodes/calls"):
+        calls = row.get("episodes/calls")
+        if calls:
             self.curves[TOOL_ERRORS].add(step, (row.get("episodes/call_errors") or 0) / calls)
         for name, gap in engine_gaps(row).items():
             if name not in self.engine_gaps:

@@ -19,7 +19,8 @@ def run_briefly(
     function leaves a program behind if SIGKILL cannot end it, and does not start the same command
     again while that lasts.
     """
-    if (earlier := _left_behind.get(tuple(argv))) is not None and earlier.poll() is None:
+    earlier = _left_behind.get(tuple(argv))
+    if earlier is not None and earlier.poll() is None:
         raise subprocess.TimeoutExpired(argv, timeout_s)
     pipe = subprocess.PIPE
     child = subprocess.Popen(

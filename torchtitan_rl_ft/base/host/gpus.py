@@ -62,7 +62,8 @@ _assumed: ContextVar[tuple[Gpu, ...] | None] = ContextVar("assumed_gpus", defaul
 
 def visible_gpus() -> tuple[Gpu, ...]:
     """The GPUs in the order of their CUDA device numbers. Empty if the job runs on the CPU."""
-    if (assumed := _assumed.get()) is not None:
+    assumed = _assumed.get()
+    if assumed is not None:
         return assumed
     return select(_installed(), os.environ)
 
@@ -119,14 +120,16 @@ def only(gpus: Sequence[Gpu]) -> dict[str, str]:
 def select(installed: Sequence[Gpu], environ: Mapping[str, str]) -> tuple[Gpu, ...]:
     """Apply the mask as CUDA does: the list ends before the first entry that names no GPU, and a
     list that repeats a GPU is empty."""
-    if (outer := environ.get("ROCR_VISIBLE_DEVICES")) and not any(g.uuid for g in installed):
+    outer = environ.get("ROCR_VISIBLE_DEVICES")
+    if outer and not any(g.uuid for g in installed):
         installed = installed[: len(outer.split(","))]  # ROCm renumbers these from 0
     mask = environ.get(mask_variable(environ))
     if mask is None or not installed:
         return tuple(installed)
     found: list[Gpu] = []
     for entry in (part.strip() for part in mask.split(",")):
-        if (gpu := _named(installed, entry)) is None:
+        gpu = _named(installed, entry)
+        if gpu is None:
             break
         if any(gpu.id == other.id or (gpu.uuid and gpu.uuid == other.uuid) for other in found):
             return ()

@@ -29,7 +29,8 @@ def watch() -> None:
         seconds_since_last()
         loop.call_later(INTERVAL_S, read)
 
-    if (loop := asyncio.get_running_loop()) not in _loops:
+    loop = asyncio.get_running_loop()
+    if loop not in _loops:
         _loops.add(loop)
         read()
 
@@ -45,7 +46,8 @@ def seconds_since_last() -> float:
 
 def count(root: Path = Path("/")) -> int:
     """The kills on the host. In a sandbox that hides them, those in this process's cgroups."""
-    if (kills := _kills(root / "proc/vmstat")) is not None:
+    kills = _kills(root / "proc/vmstat")
+    if kills is not None:
         return kills
     names = ("memory.events", "memory.oom_control")  # of versions 2 and 1
     return sum(_kills(folder / name) or 0 for _, folder in cgroup_folders(root) for name in names)
@@ -53,6 +55,7 @@ def count(root: Path = Path("/")) -> int:
 
 def _kills(path: Path) -> int | None:
     with contextlib.suppress(OSError):
-        if found := re.search(r"^oom_kill (\d+)$", path.read_text(), re.MULTILINE):
+        found = re.search(r"^oom_kill (\d+)$", path.read_text(), re.MULTILINE)
+        if found:
             return int(found[1])
     return None

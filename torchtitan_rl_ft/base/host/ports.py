@@ -83,7 +83,8 @@ def _bind(s: socket.socket, host: str) -> None:
     lowest = int(LOCAL_PORTS.read_text().split()[0])
     if lowest - LOWEST_PORT >= PORT_TRIES:
         for _ in range(PORT_TRIES):
-            if (port := secrets.randbelow(lowest - LOWEST_PORT) + LOWEST_PORT) in _chosen:
+            port = secrets.randbelow(lowest - LOWEST_PORT) + LOWEST_PORT
+            if port in _chosen:
                 continue
             if _claim(port):
                 with suppress(OSError):

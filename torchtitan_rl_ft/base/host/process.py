@@ -360,7 +360,8 @@ def _process_table() -> list[_Entry]:
     if table:
         return table
     for pid in map(int, filter(str.isdigit, os.listdir("/proc"))):
-        if stat := _stat(pid):
+        stat = _stat(pid)
+        if stat:
             parent, session = int(stat[_PARENT]), int(stat[_SESSION])
             table.append(_Entry(pid, parent, session, is_gone(stat), int(stat[_START_TICKS])))
     return table
@@ -399,7 +400,8 @@ def _returncode(stat: list[bytes]) -> int | None:
     is_zombie = stat[_STATE] in b"ZX"
     if not (killed or is_zombie or int(stat[_FLAGS]) & _PF_EXITING):
         return None
-    if status := int(stat[_EXIT_STATUS]):
+    status = int(stat[_EXIT_STATUS])
+    if status:
         return os.waitstatus_to_exitcode(status)
     return -signal.SIGKILL if killed and not is_zombie else 0
 
@@ -485,7 +487,8 @@ async def kill_sessions(
     """
     left = {*leaders, *others, *await asyncio.to_thread(_session_members, leaders)}
     while left := {p for p in left if p.alive()}:
-        if survivors := await kill_until_gone(left, deadline_mono_s):
+        survivors = await kill_until_gone(left, deadline_mono_s)
+        if survivors:
             return survivors
         left = set(await asyncio.to_thread(_session_members, leaders))
     return []

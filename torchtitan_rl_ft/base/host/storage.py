@@ -71,14 +71,16 @@ def refresh(*folders: Path) -> None:
 
 def sharing_problem(folder: Path) -> str | None:
     """Why a cluster cannot use this run folder, as far as its mount tells."""
-    if option := mount_of(folder).local_locks:
+    option = mount_of(folder).local_locks
+    if option:
         return without_locks(folder, f"it is mounted with {option}")
     return journal_problem(folder)
 
 
 def journal_problem(folder: Path) -> str | None:
     """Why this run folder is unsafe even for one host, as far as its mount tells."""
-    if not (mount := mount_of(folder)).is_object_store:
+    mount = mount_of(folder)
+    if not mount.is_object_store:
         return None
     return (
         f"{folder} is on an object store ({mount.type}), which lacks the locks and the durable "

@@ -53,7 +53,8 @@ def is_valid(epoch: str) -> bool:
 
 def own_headers() -> dict[str, str]:
     """The headers with which this process presents its epoch, if it has one."""
-    return {EPOCH_HEADER: epoch} if (epoch := os.environ.get(EPOCH_ENV)) else {}
+    epoch = os.environ.get(EPOCH_ENV)
+    return {EPOCH_HEADER: epoch} if epoch else {}
 
 
 def _host_tag() -> str:

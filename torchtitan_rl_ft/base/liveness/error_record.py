@@ -87,7 +87,8 @@ class ErrorRecord:
         if self.path is None:
             return
         data = read_if_exists(self.path) or b""
-        if new := list(self._unwritten):
+        new = list(self._unwritten)
+        if new:
             torn = bool(data) and not data.endswith(b"\n")
             lines = b"\n" * torn + msgspec.json.Encoder().encode_lines(new)
             with self.path.open("ab") as file:

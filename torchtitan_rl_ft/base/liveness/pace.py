@@ -201,7 +201,8 @@ class Pace:
         compared = list(efforts)[::stride]
         slowdowns = {}
         for name, own in efforts.items():
-            if peers := [efforts[peer] for peer in compared if peer != name]:
+            peers = [efforts[peer] for peer in compared if peer != name]
+            if peers:
                 slowdowns[name] = measured.get(name) or Slowdown.of(own, peers)
                 if name not in excused:
                     self._parts[name].weigh(own.seconds, slowdowns[name])

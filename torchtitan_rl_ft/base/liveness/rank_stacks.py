@@ -55,7 +55,8 @@ def last_position(target: ProcessId) -> str:
     """Make a process that is about to be killed log its stacks, even if it is stopped. Returns the
     line of its main thread, or "" if that is unknown."""
     with contextlib.suppress(StacksUnavailable, OSError):
-        if tops := _TOP_FRAME.findall(_dump(target, LAST_TIMEOUT_S)):
+        tops = _TOP_FRAME.findall(_dump(target, LAST_TIMEOUT_S))
+        if tops:
             return position(*tops[-1])  # faulthandler lists the main thread last
     return ""
 
@@ -72,7 +73,8 @@ def _dump(target: ProcessId, timeout_s: float) -> str:
         raise StacksUnavailable(f"process {target.pid} has just ended")
     end, size, grown_s = time.monotonic() + timeout_s, begin, time.monotonic()
     while (now_s := time.monotonic()) < end:
-        if (new := log.stat().st_size) != size:
+        new = log.stat().st_size
+        if new != size:
             size, grown_s = new, now_s
         elif size > begin and now_s - grown_s > QUIET_S:
             break
@@ -88,7 +90,8 @@ def _dump(target: ProcessId, timeout_s: float) -> str:
 
 def _dump_stopped(target: ProcessId) -> None:
     """Signal the main thread itself, or it would leave its line while another thread dumps it."""
-    if tgkill := getattr(ctypes.CDLL(None), "tgkill", None):  # since glibc 2.30
+    tgkill = getattr(ctypes.CDLL(None), "tgkill", None)
+    if tgkill:  # since glibc 2.30
         tgkill(target.pid, target.pid, STACKS_SIGNAL)
     else:
         process.kill(target, STACKS_SIGNAL)

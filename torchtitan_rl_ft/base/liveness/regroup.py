@@ -32,7 +32,8 @@ def write(folder: Path, group: str, found: Regrouping) -> None:
 
 
 def read(folder: Path, group: str) -> Regrouping | None:
-    if (content := read_if_exists(_path(folder, group))) is None:
+    content = read_if_exists(_path(folder, group))
+    if content is None:
         return None
     return Regrouping(**json.loads(content))
 

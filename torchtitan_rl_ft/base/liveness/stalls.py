@@ -233,7 +233,8 @@ class Part:
             r for r in candidates if not r.waits and not r.where.startswith(_COLLECTIVES)
         ]
         for likelier in (self.stopped, self.silent, outside_collectives):
-            if narrowed := [record for record in candidates if record in likelier]:
+            narrowed = [record for record in candidates if record in likelier]
+            if narrowed:
                 candidates = narrowed
         processes_at = Counter(record.where for record in candidates)
         fewest = min(processes_at.values(), default=0)

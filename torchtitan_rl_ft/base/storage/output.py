@@ -37,7 +37,8 @@ class _Output(io.FileIO):
 
     def write(self, data: Any, /) -> int:
         self.flush()
-        if rest := bytes(data) if self._kept else self._unwritten(bytes(data)):
+        rest = bytes(data) if self._kept else self._unwritten(bytes(data))
+        if rest:
             self._kept.append(rest[-KEPT_WRITE_BYTES:])
         return len(data)
 

@@ -117,7 +117,8 @@ def excuses_failure() -> bool:
 
     Such a failure counts neither against the process's restart budget nor against its node.
     """
-    if (state := _view.state()) is None:
+    state = _view.state()
+    if state is None:
         return False
     if state.cause or since_s() < AFTERMATH_S:
         return True
@@ -243,6 +244,7 @@ def while_waiting(keep_alive: Callable[[], object]) -> Generator[None]:
 
 
 def _sleep() -> None:
-    if (keep_alive := getattr(_thread, "keep_alive", None)) is not None:
+    keep_alive = getattr(_thread, "keep_alive", None)
+    if keep_alive is not None:
         keep_alive()
     time.sleep(POLL_S)

@@ -163,7 +163,8 @@ class Contents:
                 each for each in (value.default, value.default_factory) if each is not MISSING
             )
             return [value.name, value.type, *defaults]
-        if origin := get_origin(value):
+        origin = get_origin(value)
+        if origin:
             origin = "union" if origin in (Union, UnionType) else origin
             return [origin if isinstance(origin, type) else str(origin), get_args(value)]
         return None

@@ -165,7 +165,8 @@ def _wait(child: subprocess.Popen[bytes], selector: selectors.BaseSelector, host
             signal.pthread_kill(caller, ENDED_SIGNAL)
 
     with _handling_signals(rewards, stop), contextlib.ExitStack() as stack:
-        (watcher := threading.Thread(target=watch, name="torchtitan job", daemon=True)).start()
+        watcher = threading.Thread(target=watch, name="torchtitan job", daemon=True)
+        watcher.start()
         stack.callback(watcher.join)
         stack.callback(returned.set)
         while not ended.is_set():
@@ -256,7 +257,8 @@ def _environment(modules: Iterable[str], plain: bool) -> dict[str, str]:
     if plain:  # Jupyter sets FORCE_COLOR, but a cell cannot redraw the console's panel
         for name in ("FORCE_COLOR", "TTY_COMPATIBLE"):
             env.pop(name, None)
-    if folders := _import_folders([__name__, *modules]):
+    folders = _import_folders([__name__, *modules])
+    if folders:
         env["PYTHONPATH"] = os.pathsep.join(p for p in (*folders, env.get("PYTHONPATH")) if p)
     return env
 

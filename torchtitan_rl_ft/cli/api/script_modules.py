@@ -30,7 +30,8 @@ class ScriptModules:
         named = {os.path.abspath(s.location) if s.is_file else s.location for s in specs}
         self._files: dict[str, str] = {}  # of the user's modules, and of the script
         for name, module in [*sys.modules.items()]:
-            if (file := file_of(module)) and (is_users(file, name) or named & {name, file}):
+            file = file_of(module)
+            if file and (is_users(file, name) or named & {name, file}):
                 self._files[name] = os.path.realpath(file)
         self.own = {
             name

@@ -289,7 +289,8 @@ def _in_fork(work: Callable[[], None]) -> None:
         with contextlib.closing(ScriptFork(main, [])) as fork:
             fork.has_ended(None)
         found = result.read()
-    if problems := pickle.loads(found) if found else ["importing a plug-in has ended its process"]:
+    problems = pickle.loads(found) if found else ["importing a plug-in has ended its process"]
+    if problems:
         raise ConfigError(problems)
 
 

@@ -140,7 +140,8 @@ def _plan_text(start: Start) -> str:
 
 
 def _estimates(start: Start) -> Iterator[str]:
-    if (groups := concurrency.peak_groups(start.job)) > start.job.get(concurrency.KEY):
+    groups = concurrency.peak_groups(start.job)
+    if groups > start.job.get(concurrency.KEY):
         yield (
             f"up to {groups:,} prompt groups are generated at a time, because {concurrency.KEY} "
             "is not set and grows with the engines"
@@ -156,7 +157,8 @@ def _estimates(start: Start) -> Iterator[str]:
 
 def costs(job: Resolved, model: ModelSize, gpus: Sequence[Gpu], nodes: Nodes) -> Iterator[str]:
     """Lines about the job's disk space, and about the time of a step on such `gpus`."""
-    if sizes := {use.name: use.most for use in disk_uses(job, model) if use.most}:
+    sizes = {use.name: use.most for use in disk_uses(job, model) if use.most}
+    if sizes:
         yield f"disk: up to {itemized(sizes)}"
     gpu_bytes = min((gpu.memory_bytes or 0 for gpu in gpus), default=0)
     known = job.sections.job.use_gpus and gpu_bytes

@@ -73,7 +73,8 @@ def examine(resolved: Resolved) -> Iterator[Finding]:
     of_job = [
         f for check in checks if check not in of_machine for f in runner.findings(start, check)
     ]
-    if invalid := [f.text for f in of_job if f.refuses and f.name not in early]:
+    invalid = [f.text for f in of_job if f.refuses and f.name not in early]
+    if invalid:
         raise ConfigError(dict.fromkeys(invalid))
     start.failed &= {"GPU models"}
     resolved, weights = start.job, start.job.sections.weights
@@ -139,7 +140,8 @@ def devices() -> Finding:
 
 
 def files(resolved: Resolved) -> Finding:
-    if warning := host_check.open_files_warning(resolved):
+    warning = host_check.open_files_warning(resolved)
+    if warning:
         return Finding("open files", WARNING, warning)
     return Finding("open files", FACT, f"up to {open_files.raise_limit():,} for each process")
 
@@ -203,7 +205,8 @@ def _chosen(resolved: Resolved, tried: Probe | None) -> Finding:
 
 def address(weights: WeightsSection) -> Finding:
     host = weights.host
-    if (problem := address_problem(host)) is not None:
+    problem = address_problem(host)
+    if problem is not None:
         return Finding("address", REFUSAL, problem, "set weights.host")
     told = f"weight servers listen at {host} (weights.host)"
     if socket.gethostbyname(host).startswith("127."):
@@ -224,7 +227,8 @@ def network(weights: WeightsSection) -> Finding:
     except OSError as e:  # a cluster's head needs none, and the nodes have their own check
         return Finding("network", WARNING, str(e))
     names = {name.partition(":")[0] for name in pinned.split(",")}
-    if absent := sorted(names - {*there, *infiniband}):
+    absent = sorted(names - {*there, *infiniband})
+    if absent:
         mend = "set weights.ucx_devices"
         return Finding("network", REFUSAL, f"there is no {', '.join(absent)}, {listed}", mend)
     return Finding("network", FACT, f"pinned to {pinned} (weights.ucx_devices), {listed}")
@@ -235,7 +239,8 @@ def ports(weights: WeightsSection) -> Finding:
     if not text:
         mend = "set weights.ucx_port_range if there is a firewall between the nodes"
         return Finding("ports", WARNING, "not pinned", mend)
-    if (problem := port_problem(weights)) is not None:
+    problem = port_problem(weights)
+    if problem is not None:
         return Finding("ports", REFUSAL, problem)
     free = free_of(weights.ucx_ports)
     return Finding("ports", FACT, f"pinned to {text} (weights.ucx_port_range), {free} of them free")

@@ -22,7 +22,8 @@ from torchtitan_rl_ft.job.rollback.target import spans
 
 def main(mirror: str, run: RunFolder, step: int | None) -> int:
     """Raises ConfigError."""
-    if not (url := normalized(mirror, "MIRROR")):
+    url = normalized(mirror, "MIRROR")
+    if not url:
         raise ConfigError(f"MIRROR is empty: name the job's {KEY}")
     store = Store(url)
 
@@ -59,7 +60,8 @@ def main(mirror: str, run: RunFolder, step: int | None) -> int:
 
 def _require_unused(run: RunFolder) -> None:
     """An unfinished download may be there."""
-    if file := next(filter(Path.is_file, (run.path, *run.path.parents)), None):
+    file = next(filter(Path.is_file, (run.path, *run.path.parents)), None)
+    if file:
         raise ConfigError(f"{file} is not a directory: name a new or empty folder")
     is_unfinished = staging_folder(run).path.exists() and not run.journal.exists()
     if run.path.exists() and set(os.listdir(run.path)) - {run_lock.LOCK_FILE} and not is_unfinished:

@@ -33,7 +33,8 @@ def write_job(folder: Path) -> list[Path]:
         folder / JOB_FILE: job.replace(f"{_TASK}/", "").replace(_EXAMPLE, "job"),
         **{folder / n: (SHIPPED / _TASK / n).read_text() for n in ("data.jsonl", "reward.py")},
     }
-    if existing := [str(path) for path in contents if os.path.lexists(path)]:
+    existing = [str(path) for path in contents if os.path.lexists(path)]
+    if existing:
         raise ConfigError(f"init would overwrite {', '.join(existing)}: choose another folder")
     try:
         folder.mkdir(parents=True, exist_ok=True)

@@ -28,12 +28,14 @@ from torchtitan_rl_ft.serving.worker.worker import Worker, WorkerOptions
 def join(args: argparse.Namespace) -> int:
     """Generate until the job ends or a signal comes. Returns the exit code. Raises ConfigError."""
     inherited = os.environ.pop(TICKET_ENV, "")  # the engines do not need it
-    if not (text := args.ticket or inherited):
+    text = args.ticket or inherited
+    if not text:
         raise ConfigError(
             f"no ticket was given: pass what `torchtitan ticket RUN` prints, or set {TICKET_ENV}"
         )
     parsed = Ticket.parse(text)
-    if problem := engine_host_problem(args.engine_python):
+    problem = engine_host_problem(args.engine_python)
+    if problem:
         raise ConfigError(problem)
     open_files.raise_limit()
     pause.follow(None)

@@ -59,7 +59,8 @@ def explain_section(name: str) -> None:
     for key in section.listed.values():
         print(f"{key.path} = {key.default!r}  ({key.type})")
         _indented(texts.get(key.name, ""))
-        if (default := base_default(key)) != key.default:
+        default = base_default(key)
+        if default != key.default:
             _indented(f"Default in this package: {default!r}. The value above is TorchTitan's.")
         for marker in own_markers(section, key):
             _indented(marker.note)

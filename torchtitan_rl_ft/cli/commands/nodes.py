@@ -27,7 +27,8 @@ def nodes(job: Resolved, clear: Sequence[str] | None) -> list[str]:
         lines.append(f"{since}  {avoidance(node, standing)}")
     if not record.avoided:
         lines.append("no node is avoided")
-    if excluded := job.sections.cluster.exclude_nodes:
+    excluded = job.sections.cluster.exclude_nodes
+    if excluded:
         lines.append(f"cluster.exclude_nodes: {', '.join(excluded)}")
     if record.unreadable:
         lines.append(f"skipped {record.unreadable} unreadable line(s) of {record.path}")
@@ -35,7 +36,8 @@ def nodes(job: Resolved, clear: Sequence[str] | None) -> list[str]:
 
 
 def _clear(record: NodeRecord, names: Sequence[str]) -> list[str]:
-    if unknown := [name for name in names if name not in record.avoided]:
+    unknown = [name for name in names if name not in record.avoided]
+    if unknown:
         raise ConfigError(
             f"the run does not avoid {listed(unknown, 'or')}, so nothing was cleared; it avoids "
             + (", ".join(sorted(record.avoided)) or "no node")

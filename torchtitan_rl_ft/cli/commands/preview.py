@@ -30,7 +30,8 @@ def render(found: dict[str, Any]) -> str:
         "first prompt": found["prompt"],
         "first answer": _answer_text(found["answer"]),
     }
-    if (images := found.get("images")) and images["of_row"]:
+    images = found.get("images")
+    if images and images["of_row"]:
         line = "{size[0]}x{size[1]}, seen as {scaled[0]}x{scaled[1]}: {tokens} tokens"
         rows["images"] = "\n".join(
             [f"of {images['row']}:", *map(line.format_map, images["of_row"])]
@@ -39,7 +40,8 @@ def render(found: dict[str, Any]) -> str:
         rows["run length"] = f"{found['steps']} steps, with rl.epochs = {found['epochs']:g}"
     if found["eval_prompts"]:
         rows["evaluation"] = "\n".join(map(_set_text, found["eval_sets"]))
-    if unknown := found["unknown_tokens"]:
+    unknown = found["unknown_tokens"]
+    if unknown:
         rows["unknown tokens"] = f"{unknown} in the first prompt; the model cannot read their text"
     if "tools" in found:
         rows["prompt tokens"] += ", if reset adds as much to each as to the first"
@@ -78,7 +80,8 @@ def _score_rows(found: dict[str, Any]) -> dict[str, str]:
         ]
         rows["scored text"] = found["response"]
         rows["response tokens"] = str(found["response_tokens"])
-        if asked := found.get("judge_prompts"):
+        asked = found.get("judge_prompts")
+        if asked:
             rows["judge's prompt"] = "\n".join(f"{name}:\n{text}" for name, text in asked.items())
         rows["reward"] = "\n".join([describe_total(found), *terms])
     return rows

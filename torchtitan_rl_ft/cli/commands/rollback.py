@@ -61,7 +61,8 @@ def main(folder: RunFolder, step: int, into: RunFolder | None, *, dry_run: bool,
             target, fetch = _find(job, step)
             _show(_plan(job, target, into))
             stage = stages.stage_of(folder)
-            if leaves_stage := bool(stage.earlier) and step <= stage.after_step:
+            leaves_stage = bool(stage.earlier) and step <= stage.after_step
+            if leaves_stage:
                 _show([("stage", _LEAVES_STAGE.format(stage.number, stage.after_step))])
             if fetch:
                 _show([("downloads", f"the checkpoint of step {target.base.step} from the mirror")])
@@ -100,7 +101,8 @@ def _find(job: Resolved, step: int) -> tuple[Target, Callable[[Path], None] | No
         if not (mirror_of(job) and (own := Lineage.of(job.run_folder))):
             raise
         try:
-            (lasting := Lasting(store := Store(mirror_of(job)))).refresh()
+            lasting = Lasting(store := Store(mirror_of(job)))
+            lasting.refresh()
         except (MirrorError, ConfigError) as why:
             raise ConfigError(f"{e}. The mirror may have more, but {why}") from None
     from torchtitan_rl_ft.job.mirror.download import fetch_checkpoint  # slow to import
@@ -148,7 +150,8 @@ def _update_mirror(job: Resolved) -> ExitCode:
             file=sys.stderr,
         )
         return ExitCode.FAILED if lasts else ExitCode.REQUEUE
-    if event := applying.after_last_event(folder, ev.ROLLBACK, Kind.MIRROR, "hold"):
+    event = applying.after_last_event(folder, ev.ROLLBACK, Kind.MIRROR, "hold")
+    if event:
         step = uploader.held.step if uploader.held else None
         applying.append_event(folder, replace(event, step=step, data={}))
     return ExitCode.DONE
@@ -157,7 +160,8 @@ def _update_mirror(job: Resolved) -> ExitCode:
 def finish_interrupted(folder: RunFolder) -> None:
     """Raises like `main`."""
     with _errors(folder):
-        if (step := applying.finish_interrupted(folder)) is not None:
+        step = applying.finish_interrupted(folder)
+        if step is not None:
             print(f"torchtitan: finished an interrupted rollback to step {step}", file=sys.stderr)
 
 
@@ -204,7 +208,8 @@ def _plan(job: Resolved, target: Target, into: RunFolder | None) -> Iterator[tup
         lost.append(f"serving session {session.folder.id}")
     for i, text in enumerate(lost or ["nothing"]):
         yield "" if i else "leaves out" if into else "discards", text
-    if url := mirror_of(job):
+    url = mirror_of(job)
+    if url:
         own = into is None and Lineage.of(job.run_folder)
         yield "mirror", f"{url} {'goes back too' if own else 'stays with the original run'}"
     if into is not None:

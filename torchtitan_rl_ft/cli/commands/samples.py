@@ -79,7 +79,8 @@ def _describe(
     kept: list[KeptResponse], found: list[KeptResponse], shown: int, filters: bool
 ) -> str:
     text = f"{len(found)} of {len(kept)} responses match" if filters else f"{len(kept)} responses"
-    if rewards := [each.reward for each in found if each.reward is not None]:
+    rewards = [each.reward for each in found if each.reward is not None]
+    if rewards:
         text += f", mean reward {statistics.fmean(rewards):.3f}"
     if len(rewards) < len(found):
         text += f", {len(found) - len(rewards)} unscored"
@@ -104,7 +105,8 @@ def _sources(
     steps, dropped = responses.kept_steps(folder), responses.dropped_file(folder)
     nothing_else = not steps and args.step is None and not args.eval
     if args.dropped or (nothing_else and dropped.exists()):
-        if kept := [each for each in _read(dropped) if args.step in (None, each.step)]:
+        kept = [each for each in _read(dropped) if args.step in (None, each.step)]
+        if kept:
             yield f"some groups that were dropped from step {kept[0].step}", kept
     elif args.eval or (nothing_else and folder.latest_evaluation.exists()):
         if not args.eval:
@@ -115,7 +117,8 @@ def _sources(
             raise ConfigError(f"{folder.path} has no evaluation: leave out --eval")
         for step in _chosen(steps, args.step, all_steps, "no evaluation"):
             path = folder.evaluation(step)
-            if (found := stored_figures(path)).get("incomplete"):
+            found = stored_figures(path)
+            if found.get("incomplete"):
                 missing = missing_text(found["missing_samples"], found["samples"], found["error"])
                 say(f"warning: the evaluation of step {step} is incomplete: {missing}")
             yield f"evaluation of step {step}", _answers(path, step)

@@ -286,7 +286,8 @@ def _session_lines(found: dict[str, Any]) -> list[str]:
             "serving", f"process {serving['pid']}, {serving['url'] or 'starting'}{_dead(serving)}"
         ),
     ]
-    if (admission := found["admission"]) is not None:
+    admission = found["admission"]
+    if admission is not None:
         lines.append(
             _line("admission", admission if admission == "open" else f"closed: {admission}")
         )

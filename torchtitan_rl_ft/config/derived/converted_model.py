@@ -40,7 +40,8 @@ def job_conversion(resolved: Resolved, source: Path | None = None) -> Conversion
     files = {n: data for n, data in conversion.metadata.items() if "chat_template" not in n}
     files[_TEMPLATE_FILE] = text.encode()
     owner = adapter if adapter and (adapter / _SETTINGS).exists() else conversion.source
-    if settings := optional_json(owner / _SETTINGS):  # some programs look only there
+    settings = optional_json(owner / _SETTINGS)
+    if settings:  # some programs look only there
         files[_SETTINGS] = json.dumps(settings | {"chat_template": text}, indent=2).encode()
     return replace(conversion, metadata=files, needed=True)
 

@@ -57,6 +57,7 @@ def template_problem(template: str) -> str | None:
         return f"the dump path is not a valid format string ({e})"
     if FIELD not in fields:
         return "the dump path must contain {rollout_id}"
-    if others := fields - {FIELD}:
+    others = fields - {FIELD}
+    if others:
         return f"the dump path may contain only {{rollout_id}}, not {{{min(others)}}}"
     return None

@@ -50,5 +50,6 @@ def check_routes(job: Resolved, experts: Experts | None) -> None:
     rl = job.sections.rl
     if experts is None or not rl.routing_replay or rl.routes_from != "engine":
         return
-    if reason := routes.why_no_engine_routes(job.sections, experts):
+    reason = routes.why_no_engine_routes(job.sections, experts)
+    if reason:
         raise ModelConfigError(f"{reason}: change that, or remove {job.where(routes.KEY)}")

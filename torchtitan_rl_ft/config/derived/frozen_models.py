@@ -68,7 +68,8 @@ def provide_frozen_models(resolved: Resolved) -> None:
             if is_hub_name(group.model):
                 _download(group.model, target)
             converted = _converted_folder(resolved.run_folder, group)
-            if not (conversion := Conversion.of(target)).is_in(converted):
+            conversion = Conversion.of(target)
+            if not conversion.is_in(converted):
                 converted.parent.mkdir(parents=True, exist_ok=True)
                 conversion.write(converted)
 
@@ -86,7 +87,8 @@ def _download(name: str, target: Path) -> None:
 def frozen_context(rollout: RolloutSection, group: EngineGroup, folder: Path) -> int | None:
     """The tokens that the group's engines take, if known. A --context-length in rollout.engine_args
     is meant for the policy, unless those arguments also change the model. Raises ValueError."""
-    if own := SGLangArguments(group.engine_args).context_length():
+    own = SGLangArguments(group.engine_args).context_length()
+    if own:
         return own
     given = SGLangArguments([*rollout.engine_args, *group.engine_args])
     config = text_config(read_hf_config(folder))

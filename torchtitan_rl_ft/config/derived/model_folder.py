@@ -206,7 +206,8 @@ def unused_adapter(resolved: Resolved, folder: Path) -> str | None:
 def _check_snapshot(resolved: Resolved, snapshot: Path) -> None:
     """Check a hub model without its weights. Raises ModelConfigError, OSError."""
     check_model(resolved, snapshot, weights=False)
-    if (problem := unused_adapter(resolved, snapshot)) and not holds_run(resolved):
+    problem = unused_adapter(resolved, snapshot)
+    if problem and not holds_run(resolved):
         raise ModelConfigError(problem)
 
 

@@ -11,7 +11,8 @@ def parse_steps(text: str) -> range:
     """Parse "10-12" (inclusive), "10" or "". Steps count from 1. Raises ValueError."""
     if not text.strip():
         return range(0)
-    if (found := _SPAN.fullmatch(text)) is None:
+    found = _SPAN.fullmatch(text)
+    if found is None:
         raise ValueError(f'{text!r} is not a range of steps: write "10-12", or "10"')
     first, last = int(found[1]), int(found[2] or found[1])
     if first < 1:

@@ -64,9 +64,11 @@ class SGLangArguments:
 
     def quantization(self) -> str | None:
         """The option that quantizes the weights, or None."""
-        if (method := self.value("--quantization")) not in (None, "unquant"):
+        method = self.value("--quantization")
+        if method not in (None, "unquant"):
             return f"--quantization {method}"
-        if (load_format := self.value("--load-format")) in _QUANTIZED_FORMATS:
+        load_format = self.value("--load-format")
+        if load_format in _QUANTIZED_FORMATS:
             return f"--load-format {load_format}"
         if "quantization_config" in (self.value("--json-model-override-args") or ""):
             return "--json-model-override-args with a quantization_config"

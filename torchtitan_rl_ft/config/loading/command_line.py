@@ -81,7 +81,8 @@ def find_key(schema: Schema, name: str) -> tuple[Key, bool]:
     path = _ALIASES.get(path, path)
     section, _, key = path.partition(".")
     section = _SECTION_ALIASES.get(section, section)
-    if message := retired(f"{section}.{key}"):
+    message = retired(f"{section}.{key}")
+    if message:
         raise ConfigError(message)
     known = schema.sections[section].keys if section in schema.sections else {}
     if key not in known and key.startswith("no_") and key[3:] in known:

@@ -35,7 +35,8 @@ def _section_values(
 ) -> tuple[dict[str, Any], list[str]]:
     """The values of one section and its problems."""
     place = file.name
-    if message := retired(section):
+    message = retired(section)
+    if message:
         return {}, [f"{place}: {message}"]
     if not isinstance(table, dict):
         hint = tower_hint(section) or _stray_hint(schema, section)
@@ -47,7 +48,8 @@ def _section_values(
     problems: list[str] = []
     for key, value in table.items():
         path = f"{section}.{key}"
-        if message := retired(path):
+        message = retired(path)
+        if message:
             problems.append(f"{place}: {message}")
             continue
         try:

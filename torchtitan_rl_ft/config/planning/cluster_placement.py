@@ -37,7 +37,8 @@ def spread(plan: JobPlan, hosts: Sequence[Host], kept: Nodes) -> JobPlan | None:
     found = []
     for span in plan.group_spans:
         candidate = replace(plan.spanning(span), on_cluster=True, hosts=tuple(hosts))
-        if (nodes := _Problem(candidate, kept).solve()) is not None:
+        nodes = _Problem(candidate, kept).solve()
+        if nodes is not None:
             found.append(replace(candidate, nodes=nodes))
             if not found[-1].left_out:
                 break
@@ -50,7 +51,8 @@ def single_points_of_failure(plan: JobPlan) -> Iterator[str]:
     for minimum in plan.minimums:
         placed = [set(nodes[role]) for role in minimum.roles if role in nodes]
         load = Counter(node for own in placed for node in own)
-        if fatal := sorted(node for node, n in load.items() if len(placed) - n < minimum.count):
+        fatal = sorted(node for node, n in load.items() if len(placed) - n < minimum.count)
+        if fatal:
             spare = len(minimum.roles) > minimum.count
             yield (
                 f"losing node {listed(fatal, 'or')} would leave "

@@ -42,7 +42,8 @@ def flags_to_split(job: Resolved, model: Dimensions) -> str | None:
         ranks = math.lcm(plan.trainers.ranks, degree * unit)
         return max(fewest_groups(job), plan.trainers.total_ranks // ranks), ranks
 
-    if not (degrees := higher_degrees(job, model)):
+    degrees = higher_degrees(job, model)
+    if not degrees:
         return None
     degree = min(degrees, key=lambda each: shape(each)[1])
     groups, ranks = shape(degree)

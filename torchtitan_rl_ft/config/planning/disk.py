@@ -64,7 +64,8 @@ def disk_uses(job: Resolved, model: ModelSize) -> Iterator[DiskUse]:
     if model.adapter:
         yield DiskUse("adapters", run.adapters, (VERSIONS_HELD + 1) * 4 * model.adapter)
     yield DiskUse("batches", run.journal, _batch_bytes(job, saves))
-    if group := record_memory.group_bytes(job, model):
+    group = record_memory.group_bytes(job, model)
+    if group:
         # A group has them twice for a moment: in the file of its partial samples, and in its own.
         groups = _kept_groups(job, saves) + training_groups(job)
         yield DiskUse("token records", run.journal, groups * group)
@@ -77,7 +78,8 @@ def _checkpoints(job: Resolved, model: ModelSize) -> DiskUse:
     steps, interval = job.get("training.steps"), job.get("checkpoint.interval")
     keep, recovery = job.get("checkpoint.keep_latest_k"), job.sections.recovery
     saved = _saved(folder)
-    if (start := max(saved, default=0)) >= steps:
+    start = max(saved, default=0)
+    if start >= steps:
         return DiskUse(CHECKPOINTS, folder, 0)
     before_last = sum(not by_time for by_time in saved.values())
     before_last += (steps - 1) // interval - start // interval
@@ -106,7 +108,8 @@ def _saved(folder: Path) -> dict[int, bool]:
     """Return whether each step that has a checkpoint was saved only by time."""
     found = {}
     for marker in folder.glob(f"step-*/{CHECKPOINT_MARKER}"):
-        if (step := marker.parent.name.split("-")[1]).isdecimal():
+        step = marker.parent.name.split("-")[1]
+        if step.isdecimal():
             found[int(step)] = False
             with contextlib.suppress(OSError, ValueError, AttributeError):  # the ledger reports it
                 found[int(step)] = json.loads(marker.read_bytes()).get("by_time") is True

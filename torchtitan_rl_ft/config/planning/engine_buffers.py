@@ -57,7 +57,8 @@ class EngineBuffers:
         lasting = self.kept + ATTENTION_WORKSPACE + 4 * slots * self.context
         lasting += self._activations(self.graph_batch + chunk * prefill_graphs)
         logits = 4 * max(requests, SCORED_TOKENS) * self.model.vocab_size
-        if tower := self.model.tower:  # it encodes one image at a time; allow for a whole chunk
+        tower = self.model.tower
+        if tower:  # it encodes one image at a time; allow for a whole chunk
             lasting += FEATURE_CACHE + tower.activation_bytes(chunk, self.item_bytes)
             lasting += 2 * chunk * tower.deepstack_dim * self.item_bytes  # gathered, then placed
         return lasting + LOGIT_COPIES * logits + self._activations(chunk)

@@ -101,7 +101,8 @@ class EngineMemory(Memory):
         return self.options.cache_bytes(gpu_bytes, self.device["weights"])
 
     def _state_room(self, gpu_bytes: int) -> float:
-        if states := self.options.fixed_states(gpu_bytes):
+        states = self.options.fixed_states(gpu_bytes)
+        if states:
             return (states + 1) * self.options.state_bytes
         ratio = self.options.state_ratio(gpu_bytes)
         return self._room(gpu_bytes) * ratio / (1 + ratio)
@@ -168,7 +169,8 @@ def _resident(options: EngineOptions, model: ModelSize) -> dict[str, int]:
     buffers, requests = options.buffers(HUGE_GPU), int(options.running_requests(HUGE_GPU))
     assert buffers is not None
     found = {"KV cache": int(options.token_bytes * options.number(TOKENS, 0))}
-    if states := options.fixed_states(HUGE_GPU):
+    states = options.fixed_states(HUGE_GPU)
+    if states:
         found["recurrent states"] = int(states + 1) * options.state_bytes
     found["buffers"] = buffers.with_weights + buffers.peak(
         slots=requests,

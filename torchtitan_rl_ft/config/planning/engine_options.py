@@ -236,7 +236,8 @@ class EngineOptions:
         if self._is_qwen3_vl:
             found += [f"{name}={value}" for name, value in _QWEN3_VL.items() if not self._has(name)]
         if self._model and gpu_bytes and not (self._has(*_DECODE_GRAPHS) or self._is_grouped):
-            if batch := self.graph_batch(gpu_bytes):
+            batch = self.graph_batch(gpu_bytes)
+            if batch:
                 found.append(f"{GRAPH_BATCH}={batch}")
             if not self._has(*_RESERVES, *_PREFILL_GRAPHS):
                 found.append(f"{STATIC_FRACTION}={self.static_fraction(gpu_bytes)}")
@@ -331,7 +332,8 @@ class EngineOptions:
 
     def spare_bytes(self, gpu_bytes: int) -> float:
         """What the engine leaves free on its GPU, even under its heaviest load."""
-        if (buffers := self.buffers(gpu_bytes)) is None:
+        buffers = self.buffers(gpu_bytes)
+        if buffers is None:
             return 0
         reserve = (1 - self.static_fraction(gpu_bytes)) * (gpu_bytes - GPU_CONTEXT)
         return reserve - self._needed_reserve(gpu_bytes, buffers)
@@ -375,7 +377,8 @@ class EngineOptions:
         limit = self._batch_limit(gpu_bytes)
         if self._has(RUNNING, *_OWN_GRAPHS) or not (self._model and gpu_bytes):
             return limit
-        if (batch := self.graph_batch(gpu_bytes)) < FULL_GRAPH:
+        batch = self.graph_batch(gpu_bytes)
+        if batch < FULL_GRAPH:
             return limit
         batch *= self.sharding.pipeline  # each stage has a batch of its own
         # Without a prefix cache, SGLang allocates windows and states for as many requests as the
@@ -468,7 +471,8 @@ class EngineOptions:
 
     def fixed_states(self, gpu_bytes: int) -> float:
         """An attention group's number of states if an option other than the ratio sets it, or 0."""
-        if states := self.number(STATES, 0):
+        states = self.number(STATES, 0)
+        if states:
             return states // self.sharding.attention_groups
         limit = math.inf if self.has_prefix_cache(gpu_bytes) else self.running_requests(gpu_bytes)
         return limit if limit < math.inf else 0
@@ -490,7 +494,8 @@ class EngineOptions:
         """The requests for which an attention group has states, unless a limit sets that number."""
         ratio, room = self._state_ratio(prefixes), self.cache_bytes(gpu_bytes, self.weight_bytes)
         states = room * ratio / (1 + ratio) / self.state_bytes
-        if given := self.number(STATES, 0):
+        given = self.number(STATES, 0)
+        if given:
             states = given / self.sharding.attention_groups
         return states / self._states_each(prefixes)
 
@@ -541,7 +546,8 @@ class EngineOptions:
         """Its default covers the user's limit on requests, if there is one."""
         sizes = ((SMALL_GPU, 8, 8), (LARGE_GPU, 128, 160), (HUGE_GPU, 256, 512))
         _, narrow, wide = next((row for row in sizes if gpu_bytes < row[0]), (0, 512, 512))
-        if limit := self.number(RUNNING, 0):
+        limit = self.number(RUNNING, 0)
+        if limit:
             return max(1, limit // self.sharding.attention_groups)
         return narrow if self.sharding.tensor < 4 else wide
 
@@ -550,7 +556,8 @@ class EngineOptions:
         """Whether a colocated engine frees its graphs for the trainer's turn."""
         if not self._takes_turns:
             return False
-        if (chosen := os.environ.get(RELEASE_GRAPHS_ENV)) is not None:
+        chosen = os.environ.get(RELEASE_GRAPHS_ENV)
+        if chosen is not None:
             return chosen.lower() in ("true", "1")
         backends = {self._given.value(f"--cuda-graph-backend-{x}") for x in ("decode", "prefill")}
         return backends <= {None, "full", "disabled"} and not self._has(*_PREFILL_GRAPHS)

@@ -117,7 +117,8 @@ class Sharding:
     def _attention_parts(self, model: Dimensions) -> Iterator[tuple[float, int]]:
         """Rows of `dim` values that an engine holds, and the ranks of a stage that divide them."""
         ranks, layers = self.attention_ranks, model.attention_layers
-        if latent := model.latent:
+        latent = model.latent
+        if latent:
             queries = model.q_dim * (latent.query_rank or model.dim) / model.dim
             yield layers * (latent.query_rank + latent.cached), 1
             yield layers * (queries + latent.value_dim) + 2 * _copied_rows(model), ranks

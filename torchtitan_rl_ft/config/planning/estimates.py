@@ -51,7 +51,8 @@ class Load:
 
 def role_memory(job: Resolved, roles: RoleSet, policy: ModelSize, *, on_gpu: bool) -> Memory | None:
     """Estimate one engine, replica group or standby. None for a frozen model of unknown size."""
-    if (group := roles.group) is None:
+    group = roles.group
+    if group is None:
         rank = memory.trainer_rank(job, policy, on_gpu=on_gpu)
         return replace(rank, host={name: roles.ranks * size for name, size in rank.host.items()})
     model = policy if takes_versions(group) else size_of(frozen_preview(job.run_folder, group))

@@ -229,9 +229,11 @@ class Passes:
         model, kinds = self._model, self._model.attention
         kinds[0] = replace(kinds[0], layers=kinds[0].layers + model.recurrence.layers)
         products = sum(kind.layers * (kind.q_dim + kind.kv_dim) for kind in kinds)
-        if (latent := model.latent) and latent.query_rank:  # those that expand it fall between
+        latent = model.latent
+        if latent and latent.query_rank:  # those that expand it fall between
             products = model.layers * (latent.query_rank + latent.cached + model.dim)
-        if experts := model.experts:
+        experts = model.experts
+        if experts:
             shared = experts.shared_width + model.dim * bool(experts.shared_width)
             products += model.expert_layers * shared
             products += experts.dense_layers * (experts.dense_width + model.dim)
@@ -249,7 +251,8 @@ class Passes:
     def _mlps(self) -> list[tuple[int, int]]:
         """The number of layers with each kind of MLP, and what one of them keeps."""
         model, size, tensor = self._model, self._size, self._tensor
-        if not (experts := model.experts):
+        experts = model.experts
+        if not experts:
             kept = 3 if self._fused else 4  # Inductor recomputes the activation function
             return [(model.layers, size * kept * model.hidden_dim // tensor)]
         # A copy of the token goes to each expert, and returns in float32.
@@ -274,7 +277,8 @@ class Passes:
         # Queries, keys, values and the output, and the inputs of their norms or a CPU's copies.
         heads = kind.q_dim + kind.kv_dim
         split = size * (2 + model.qk_norm if self._on_gpu else 4) * heads
-        if latent := model.latent:  # the values are a view of what also has the keys
+        latent = model.latent
+        if latent:  # the values are a view of what also has the keys
             split += size * (model.latent_expansion + 2 * latent.value_dim - heads)
             split += (8 + size) * (latent.rank + latent.query_rank)
         elif model.wrapped and model.experts and not model.head_norms:

@@ -53,7 +53,8 @@ def save_interval(job: Resolved, plan: JobPlan, model: ModelSize) -> tuple[float
     step_s, found = _step_s(job, plan, model), []
     if step_s and (steps := job.get(key := "checkpoint.interval")) < job.get("training.steps"):
         found.append((steps * step_s, key))
-    if seconds := 60 * job.get(key := "recovery.checkpoint_interval_in_mins"):
+    seconds = 60 * job.get(key := "recovery.checkpoint_interval_in_mins")
+    if seconds:
         found.append((math.ceil(seconds / step_s) * step_s if step_s else seconds, key))
     return min(found, default=None)
 
@@ -64,7 +65,8 @@ def _step_s(job: Resolved, plan: JobPlan, model: ModelSize) -> float | None:
     nodes = plan.nodes if plan.on_cluster else {}
     if not (job.sections.job.use_gpus and gpu_bytes):
         return None
-    if (time := step_time(job, model, gpu_bytes, nodes)) is None:
+    time = step_time(job, model, gpu_bytes, nodes)
+    if time is None:
         return None
     stages = time.generation_s, time.training_s, time.transfer_s
     return sum(stages) if job.sections.rl.mode == "sync" else max(stages)

@@ -57,7 +57,8 @@ def step_time(
 
     engines = []
     for roles in plan.engines:
-        if (group := roles.group) and group.role in ("regular", "decode"):
+        group = roles.group
+        if group and group.role in ("regular", "decode"):
             engine = engine_memory.engine(job, group, model, on_gpu=True)
             engines.append((engine, per_node(roles), roles.count))
     total = sum(n for *_, n in engines)

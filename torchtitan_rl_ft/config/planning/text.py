@@ -43,7 +43,8 @@ def _sizes(load: Load) -> tuple[str, ...]:
             details = f"caches {tokens:,} tokens"
         if needs.options.state_bytes:
             details += f" of {needs.most_requests(load.gpu_bytes):,.0f} requests"
-        if (groups := needs.options.sharding.attention_groups) > 1:
+        groups = needs.options.sharding.attention_groups
+        if groups > 1:
             details += f" in each of {groups} attention groups"
     elif needs and needs.beside:
         details = f"stays on the GPU, beside an engine's {gib(needs.beside)}"

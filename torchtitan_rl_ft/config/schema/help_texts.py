@@ -21,7 +21,8 @@ def help_texts(section: Section) -> dict[str, str]:
         docs |= _field_docs(path, name)
     for key in section.keys.values():
         no_effect = (marker.note for marker in key.markers if isinstance(marker, NoEffect))
-        if text := next(no_effect, None):
+        text = next(no_effect, None)
+        if text:
             docs[key.name] = text
     return {key: docs[key] for key in section.listed if docs.get(key)}
 

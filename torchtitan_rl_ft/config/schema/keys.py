@@ -108,9 +108,11 @@ class Schema:
 
     def _hint(self, section: str, name: str) -> str:
         table, _, field = name.partition(".")
-        if (key := self.sections[section].keys.get(table)) and key.type.base == "table":
+        key = self.sections[section].keys.get(table)
+        if key and key.type.base == "table":
             return f"""; give the table as JSON: --{key.path} '{{"{field}": ...}}'"""
-        if hint := near_miss(name, self.sections[section].listed):
+        hint = near_miss(name, self.sections[section].listed)
+        if hint:
             return hint.replace("mean '", f"mean '{section}.")
         others = [s for s, found in self.sections.items() if name in found.keys]
         return f"; did you mean '{others[0]}.{name}'?" if len(others) == 1 else ""

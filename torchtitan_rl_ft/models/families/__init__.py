@@ -33,7 +33,8 @@ _NEAREST = {
 
 def family_of(hf: HFConfig) -> Callable[[HFConfig], Architecture]:
     """Raises ModelConfigError."""
-    if (kind := str(hf.get("model_type"))) not in SUPPORTED:
+    kind = str(hf.get("model_type"))
+    if kind not in SUPPORTED:
         remedy = _NEAREST.get(kind, f"only {', '.join(SUPPORTED)}")
         raise unsupported("model_type", hf.get("model_type"), remedy)
     return SUPPORTED[kind]
@@ -52,7 +53,8 @@ def read_architecture(folder: str | Path) -> Architecture:
 def as_stored_in(folder: Path, architecture: Architecture) -> Architecture:
     """`architecture` with the folder's layout of experts, which config.json does not record. A
     folder without weights counts as released. Raises ModelConfigError."""
-    if not (experts := architecture.experts) or not experts.may_be_separate:
+    experts = architecture.experts
+    if not experts or not experts.may_be_separate:
         return architecture
     separate = any(
         not architecture.released_name(name).startswith(architecture.carried)

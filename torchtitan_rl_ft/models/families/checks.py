@@ -42,7 +42,8 @@ def qwen3_vl(text: HFConfig) -> None:
     rope = text.get(name) or {}
     if not rope.get("mrope_section"):
         raise unsupported(f"{name}.mrope_section", None, "SGLang needs it: usually [24, 20, 20]")
-    if (interleaved := rope.get("mrope_interleaved")) is not True:
+    interleaved = rope.get("mrope_interleaved")
+    if interleaved is not True:
         raise unsupported(f"{name}.mrope_interleaved", interleaved, "only true")
 
 
@@ -93,12 +94,15 @@ def gemma4(text: HFConfig) -> None:
             raise unsupported(name, text[name], hint)
     if text.get("pad_token_id", 0) is None:
         raise unsupported("pad_token_id", None, "SGLang needs it: usually 0")
-    if ropes := text.get("rope_parameters"):
+    ropes = text.get("rope_parameters")
+    if ropes:
         for layer_type in ("full_attention", "sliding_attention"):
             _gemma4_rope(layer_type, ropes.get(layer_type))
     # transformers saves global_head_dim and num_global_key_value_heads in this form.
-    if overrides := text.get("per_layer_config"):
-        if not isinstance(kinds := text.get("layer_types"), list):
+    overrides = text.get("per_layer_config")
+    if overrides:
+        kinds = text.get("layer_types")
+        if not isinstance(kinds, list):
             raise unsupported("layer_types", kinds, "per_layer_config needs a list")
         full = {i for i, kind in enumerate(kinds) if kind == "full_attention"}
         sizes = list(overrides.values()) if isinstance(overrides, dict) else [None]

@@ -65,7 +65,8 @@ class WrappedArchitecture(Architecture):
     def _tensors(self, stored: Collection[str] = ()) -> Iterator[tuple[str, str, list[int]]]:
         """The name in the files, the name in the trainer, and the shape in the files."""
         for own, shape in self._text_shapes().items():
-            module, _, stack = (name := self._stored(own)).rpartition(".")
+            name = self._stored(own)
+            module, _, stack = name.rpartition(".")
             fused = name in stored if stored else self.experts and self.experts.fused
             if module.endswith(".experts") and not fused:
                 parts = FUSED_PARTS[stack]
@@ -136,7 +137,8 @@ class Family:
         if not self.text_type:
             return {**self.defaults, **hf}
         hf = self.nest(hf)
-        if not isinstance(text := hf.get("text_config"), dict):
+        text = hf.get("text_config")
+        if not isinstance(text, dict):
             raise unsupported("text_config", text, "only an object")
         # Both libraries tie by the outer field.
         outer = {**self.defaults, **hf}
@@ -176,7 +178,8 @@ class Family:
         plain = {key: value for key, value in text.items() if key not in _LEFT_TO_TRANSFORMERS}
         if self.serves_soft_cap and plain.pop(SOFT_CAP, None) is not None:
             number(text, SOFT_CAP)
-        if experts := self.experts(text) if self.experts else None:
+        experts = self.experts(text) if self.experts else None
+        if experts:
             plain["intermediate_size"] = integer(text, "moe_intermediate_size")
         # With latent attention, the field head_dim is only the rotary part of a head.
         if "kv_lora_rank" in self.defaults:

@@ -36,6 +36,7 @@ def _experts(hf: HFConfig) -> Experts:
         raise unsupported("num_experts", hf["num_experts"], f"num_local_experts is {count}")
     active = {"num_experts_per_tok": integer(hf, "num_experts_per_tok", 8)}
     experts = expert_fields.routed({**hf, **active}, field, "num_experts_per_tok")
-    if not isinstance(normalized := hf.get("norm_topk_prob", False), bool):
+    normalized = hf.get("norm_topk_prob", False)
+    if not isinstance(normalized, bool):
         raise unsupported("norm_topk_prob", normalized, "only true or false")
     return replace(experts, normalized=normalized)

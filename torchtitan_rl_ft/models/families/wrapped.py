@@ -21,7 +21,8 @@ def _with_text(**fixed: Any) -> Callable[[HFConfig], HFConfig]:
     """For fields that SGLang reads from `text_config`, whatever the outer config implies."""
 
     def nest(hf: HFConfig) -> HFConfig:
-        if not isinstance(text := hf.get("text_config"), dict):
+        text = hf.get("text_config")
+        if not isinstance(text, dict):
             return hf
         for name, value in fixed.items():
             if text.get(name, value) != value:

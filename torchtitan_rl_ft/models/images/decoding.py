@@ -120,7 +120,8 @@ def _open(data: bytes) -> Image.Image:
 def _orientation(image: Image.Image) -> int:
     """Pillow's `exif_transpose` also rewrites the metadata, which fails for some cameras."""
     with contextlib.suppress(Exception):  # damaged metadata does not harm the picture
-        if (value := image.getexif()[ExifTags.Base.Orientation]) in _UPRIGHT:
+        value = image.getexif()[ExifTags.Base.Orientation]
+        if value in _UPRIGHT:
             return value
     return 1
 

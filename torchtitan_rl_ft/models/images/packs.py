@@ -40,7 +40,8 @@ class PackWriter:
 
     def add(self, data: bytes) -> str:
         """Returns the digest."""
-        if (digest := digest_of(data)) not in self._entries:
+        digest = digest_of(data)
+        if digest not in self._entries:
             self._entries[digest] = _ENTRY.pack(digest.encode(), self._out.tell(), len(data))
             self._out.write(data)
         return digest
@@ -100,7 +101,8 @@ def read_image(folder: Path, digest: str) -> bytes:
         for path in sorted(p for p in folder.iterdir() if p.suffix == SUFFIX):
             try:
                 with contextlib.suppress(FileNotFoundError), open(path, "rb") as file:
-                    if (data := Pack(file).get(digest)) is not None:
+                    data = Pack(file).get(digest)
+                    if data is not None:
                         return data
             except ValueError as e:
                 problem = f"{path} is damaged ({e})"

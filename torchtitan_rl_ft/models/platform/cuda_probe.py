@@ -43,7 +43,8 @@ def examine(count: int) -> tuple[str | None, bool, list[Model]]:
     """Why CUDA cannot use the first `count` GPUs, whether that may pass, and their models."""
     try:
         torch.cuda.init()
-        if (found := torch.cuda.device_count()) < count:
+        found = torch.cuda.device_count()
+        if found < count:
             remedy = "see `nvidia-smi`, and reset or hide the others"
             return f"it finds {found} of {count}; {remedy}", True, []
         cuda = torch.cuda

@@ -56,7 +56,8 @@ def process_groups() -> Generator[None]:
     """Wraps training. `init_process_group` shares a store server that this process already runs
     at its port. torchrun's agent serves the store itself."""
     stores = []
-    if address := listen_address():
+    address = listen_address()
+    if address:
         interface = interface_of(address) or "lo"
         os.environ.setdefault("GLOO_SOCKET_IFNAME", interface)
         os.environ.setdefault("NCCL_SOCKET_IFNAME", interface)

@@ -115,7 +115,8 @@ class _Reader:
         slots_of = self._runner.req_to_token_pool.req_to_token
         readers, slots = [], []
         for request in requests:
-            if positions := self._unread(request):
+            positions = self._unread(request)
+            if positions:
                 readers.append(request)
                 slots.append(slots_of[request.kv.req_pool_idx, positions.start : positions.stop])
                 request.routed_experts_start_len = positions.stop

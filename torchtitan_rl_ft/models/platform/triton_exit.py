@@ -26,5 +26,6 @@ def _discard_c_stream() -> None:
 
     libc = ctypes.CDLL(None)
     libc.fopen.restype = ctypes.c_void_p
-    if nowhere := libc.fopen(os.fsencode(os.devnull), b"w"):
+    nowhere = libc.fopen(os.fsencode(os.devnull), b"w")
+    if nowhere:
         ctypes.c_void_p.in_dll(libc, "stderr").value = nowhere

@@ -154,7 +154,8 @@ class Notifier:
             "total_steps": self._resolved.get("training.steps"),
         }
         texts = [self._folder.name, alert.text]
-        if cause := alert.data.get("cause"):
+        cause = alert.data.get("cause")
+        if cause:
             tell = self._redact if self._resolved.get(f"{KEY}_error_texts") else outline
             texts.append(told := tell(cause))
             fields["data"] = alert.data | {"cause": told}
@@ -183,7 +184,8 @@ class Notifier:
 
     def _warn(self, problem: str) -> None:
         self._problem, now_s = first_line(self._redact(problem))[:300], time.monotonic()
-        if (events := self._events) is not None and now_s - self._warned_s >= WARN_EVERY_S:
+        events = self._events
+        if events is not None and now_s - self._warned_s >= WARN_EVERY_S:
             self._warned_s, cause = now_s, f"{KEY} {self._problem}"
             # Storage may block the write, just when the next alert is about that.
             threading.Thread(target=warn, args=(events, cause), daemon=True).start()
@@ -237,7 +239,8 @@ class Notifier:
                 command.kill()
         for signum, handler in handlers.items():
             signal.signal(signum, handler)
-        if missed := self._alerts - self._delivered:
+        missed = self._alerts - self._delivered
+        if missed:
             problem = self._problem or "was still running when the job ended"
             with contextlib.suppress(OSError):  # the terminal may be gone
                 count = f"{missed} of {self._alerts} events were affected"

@@ -47,7 +47,8 @@ class AlertSelection:
     def add(self, event: ev.TypedEvent) -> None:
         if self._model.faults.new is not None:
             self._faults.append(self._model.faults.new)
-        if alert := self._alert_of(event):
+        alert = self._alert_of(event)
+        if alert:
             self._alerts.append(alert)
         if bool(self._model.mirror.trouble) != self._mirror_lags:
             self._mirror_lags = not self._mirror_lags

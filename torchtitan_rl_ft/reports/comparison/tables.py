@@ -79,7 +79,8 @@ def held_out_table(comparison: Comparison, group: HeldOut) -> Table:
     ends = [ends_of(each) for each in group.evaluations.values()]
     title = f"held-out: {names}, {counted(ends[0][-1].prompts, 'prompt')}"
     notes = []
-    if others := [run.name for run in comparison.runs if run.name not in group.sets]:
+    others = [run.name for run in comparison.runs if run.name not in group.sets]
+    if others:
         notes.append(f"Not comparable with {', '.join(others)}: other or unknown prompts.")
     if not group.scored_alike:
         notes.append("The questions are the same, but the rewards or other settings may differ.")
@@ -95,7 +96,8 @@ def _held_out_rows(runs: Sequence[Sequence[Evaluation]]) -> Rows:
         return NONE if value is None else f"{value:{form}}{more}" + " (incomplete)" * e.incomplete
 
     def part(e: Evaluation) -> str:
-        return f" (on {count})" if (count := covered(e)) else ""
+        count = covered(e)
+        return f" (on {count})" if count else ""
 
     yield "step", row(lambda e: str(e.step))
     yield "accuracy", row(lambda e: figure(e, e.accuracy, ".1%", part(e)))

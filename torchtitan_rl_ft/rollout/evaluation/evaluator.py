@@ -129,9 +129,11 @@ class Evaluator:
 def _headline(figures: dict[str, Any]) -> dict[str, Any]:
     keys = "accuracy", "accuracy_prompts", "prompts", "failed", "unjudged", "samples"
     found = {key: figures[key] for key in (*keys, "incomplete", "missing_samples", "error")}
-    if k := figures.get("samples_per_prompt"):
+    k = figures.get("samples_per_prompt")
+    if k:
         found |= {"k": k, "pass_at_k": figures[f"pass@{k}"]}
-    if sets := figures.get("sets"):
+    sets = figures.get("sets")
+    if sets:
         found["sets"] = {name: _headline(each) for name, each in sets.items()}
     return {"reward": figures["reward/mean"], "reward_stderr": figures["reward_stderr"], **found}
 
@@ -142,7 +144,8 @@ def _warnings(record: dict[str, Any]) -> list[str]:
         what = f"evaluation of {name}" if name else "evaluation"
         answers = (a for a in record["answers"] if a.get("set", "") == name)
         scored = (a for a in answers if a.get("reward") is not None)
-        if errors := [a["failed"] for a in scored if "failed" in a]:
+        errors = [a["failed"] for a in scored if "failed" in a]
+        if errors:
             count = f"{len(errors)} of {figures['samples']}"
             causes.append(f"{what}: {count} answers count as wrong: {errors[0]}")
         elif not figures["prompts"]:

@@ -64,7 +64,8 @@ class EvaluationLog:
     def _write(self, record: dict[str, Any]) -> None:
         add_thumbnails(record, self._folder.images)
         data, file = evaluation_file.encode(record), self._folder.evaluation(record["step"])
-        if (stored := stored_figures(file)) and (other := stored.get("series", 0)) != self.series:
+        stored = stored_figures(file)
+        if stored and (other := stored.get("series", 0)) != self.series:
             file.replace(file.with_name(f"series-{other}-{file.name}"))
         for path in (self._folder.latest_evaluation, file):
             write_atomic(path, data)
@@ -85,7 +86,8 @@ class EvaluationLog:
 
     def _newest_scheduled(self, step: int) -> dict[str, Any] | None:
         """The search may read every file, so its result is kept."""
-        if (key := (step, self._journal.rewinds)) not in self._newest:
+        key = (step, self._journal.rewinds)
+        if key not in self._newest:
             records = map(self._record, range(step, -1, -self._interval))
             self._newest = {key: next(filter(None, records), None)}
         return self._newest[key]
@@ -93,14 +95,16 @@ class EvaluationLog:
     def _record(self, step: int) -> dict[str, Any] | None:
         if step > self._journal.tip.step or step == self._unfinished:
             return None
-        if (record := self._stored(step)) is None:
+        record = self._stored(step)
+        if record is None:
             return None
         current = record.get("history") == self._history(self._journal.history_ids[step])
         return record if current and record["series"] == self.series else None
 
     def _stored(self, step: int) -> dict[str, Any] | None:
         if step not in self._records:
-            if not (record := stored_figures(self._folder.evaluation(step))):  # evaluate again
+            record = stored_figures(self._folder.evaluation(step))
+            if not record:  # evaluate again
                 return None
             if len(self._records) >= CACHED_RECORDS:
                 del self._records[next(n for n in self._records if n)]  # every row needs step 0

@@ -70,7 +70,8 @@ def record_of(
         "policy_version": policy.number,
         "step": policy.version.step,
     }
-    if named := {each.name: figures([each]) for each in sets if each.name}:
+    named = {each.name: figures([each]) for each in sets if each.name}
+    if named:
         record["sets"] = named
     if request and request[0].rated:
         record["rates"] = [r for found in by_set.values() for r in _pass_rates(found, *request)]
@@ -105,7 +106,8 @@ def _figures(
         "failed_share": _mean_of_means([[a.at_floor for a in p] for p in counted]),
         "truncated": _mean_of_means([[a.truncated for a in p] for p in _by_prompt(present)]),
     }
-    if (k := sets[0].samples) > 1 and all(each.samples == k for each in sets):
+    k = sets[0].samples
+    if k > 1 and all(each.samples == k for each in sets):
         figures |= {"samples_per_prompt": k, f"mean@{k}": figures["accuracy"]}
         figures |= _passes(marks, k)
         figures[f"reward/best@{k}"] = _mean(list(map(max, rewards)))
@@ -218,7 +220,8 @@ def _marks(sets: Sequence[Sequence[Answer]], judges: Collection[str]) -> Marks:
             return {}
         remaining = iter(found or ())
         for a in scored:
-            if (mark := 0.0 if _is_penalized(a) else next(remaining)) is not None:
+            mark = 0.0 if _is_penalized(a) else next(remaining)
+            if mark is not None:
                 marks[a.eval_set, a.number].append(min(max(mark, 0.0), 1.0))
     return marks
 

@@ -134,7 +134,8 @@ def settings_of(resolved: Resolved, defaults: Mapping[str, Any]) -> list[Any]:
     every = config.environment_plugins
     for table, reward in zip(config.data.sets, set_rewards(config).values(), strict=False):
         values.append((table.name, table.system_prompt, table.ignore_columns, reward.weights))
-        if (own := table.own(SET_KEYS_THAT_SCORE)) or table.factory:
+        own = table.own(SET_KEYS_THAT_SCORE)
+        if own or table.factory:
             is_id = not environment.of_set(table).plugins  # or a URL
             values.append(json.dumps([own, is_id and table.factory], sort_keys=True))
         if table.own(CODE_KEYS):  # `scoring_of` has the code, but not which set runs it

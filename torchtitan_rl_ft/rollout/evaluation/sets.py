@@ -112,7 +112,8 @@ def _requested(source: DataSource, config: Sections, request: EvalRequest) -> li
 
 def _rated(source: DatasetSource, rows: RatedRows) -> Iterable[Prompt]:
     for name, fingerprint in rows.fingerprints.items():
-        if (data := source.sets[name].data).fingerprint != fingerprint:
+        data = source.sets[name].data
+        if data.fingerprint != fingerprint:
             raise ConfigError(f"{data.name} changed while it was read; wait until it is complete")
     return source.rendered(rows.indices)
 

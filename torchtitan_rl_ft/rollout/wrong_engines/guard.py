@@ -178,12 +178,14 @@ class EngineGuard(Reviewer):
         """Returns the largest gap that has led to a hearing, or 0. If the specimens are a `whole`,
         their mean counts, and not only that of the suspicious ones."""
         async with self._one_at_a_time:
-            if not (answers := await self._scoring.ask(specimens, tip)):
+            answers = await self._scoring.ask(specimens, tip)
+            if not answers:
                 if whole:
                     self._warn_unheard(tip)
                 return 0.0
             gaps, excused = answers[0].gaps, self._excused_gap() if self._warned else 0.0
-            if not (found := hearing.suspicious(specimens, answers[0], excused)):
+            found = hearing.suspicious(specimens, answers[0], excused)
+            if not found:
                 return 0.0
             prompts = [hearing.prompt_of(specimens[i], gaps[i]) for i in found]
             await self._hear(specimens if whole else [specimens[i] for i in found], prompts, tip)

@@ -57,7 +57,8 @@ def inherit(
 def _objection(
     record: EngineRecord, fingerprints: Mapping[int, str], kept: Container[str]
 ) -> str | None:
-    if gone := [p.node for p in record.processes if p.place and p.place not in kept]:
+    gone = [p.node for p in record.processes if p.place and p.place not in kept]
+    if gone:
         return f"its place on node {gone[0]} is gone"
     if not (record.node or record.alive):
         return "it has ended meanwhile"

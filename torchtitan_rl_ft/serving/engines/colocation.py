@@ -59,7 +59,8 @@ class Colocation:
         done, _ = await asyncio.wait({self._releasing}, timeout=wait_s)
         if not done:
             return None
-        if failures := done.pop().result():
+        failures = done.pop().result()
+        if failures:
             raise ReleaseFailed("; ".join(failures))
         return sorted(e.slot for e in self._shared.engines())
 
@@ -77,7 +78,8 @@ class Colocation:
                 self._releasing.cancel()
 
     def _claims(self) -> list[Claim]:
-        if isinstance(launcher := self._shared.process_launcher, ColocatedEngines):
+        launcher = self._shared.process_launcher
+        if isinstance(launcher, ColocatedEngines):
             return launcher.claims()
         folder = self._shared.folder
         return patiently(folder.live, lambda: held_claims(folder))

@@ -40,7 +40,8 @@ async def drain(name: str, client: Drained, in_flight: Callable[[], int], limit_
     while True:
         lengths = await client.queues(deadline.left_s(ANSWER_S))
         busy = {queue: n for queue, n in lengths.items() if n}
-        if n := in_flight():
+        n = in_flight()
+        if n:
             busy[IN_FLIGHT] = n
         if not busy:
             return

@@ -85,7 +85,8 @@ async def hosts_of(
 
 def prepare_host(address: str, scratch: Path | None, python: str, takes_turns: bool) -> EngineHost:
     """`python` is `rollout.engine_python`. Raises OSError."""
-    if problem := host_problem(python):
+    problem = host_problem(python)
+    if problem:
         raise OSError(f"on {socket.gethostname()}, {problem}")
     variables = _variables(address, python, takes_turns)
     scratch = make_scratch(scratch)
@@ -152,7 +153,8 @@ def host_problem(python: str, environ: Mapping[str, str] = os.environ) -> str | 
 
 def _nvcc(environ: Mapping[str, str]) -> str:
     """Looks where SGLang does."""
-    if home := environ.get("CUDA_HOME") or environ.get("CUDA_PATH"):
+    home = environ.get("CUDA_HOME") or environ.get("CUDA_PATH")
+    if home:
         return f"{home}/bin/nvcc"
     return shutil.which("nvcc", path=environ.get("PATH", os.defpath)) or "/usr/local/cuda/bin/nvcc"
 
@@ -182,7 +184,8 @@ def compiler_problem(environ: Mapping[str, str]) -> str | None:
             f"SGLang compiles GPU kernels when it starts, but {compiler} is not a program: install "
             "g++, or set CXX"
         )
-    if error := _header_error(nvcc, environ):
+    error = _header_error(nvcc, environ)
+    if error:
         return (
             f"SGLang compiles GPU kernels when it starts, but {nvcc} fails on their headers "
             f"({error}): install the whole CUDA toolkit, not pip's packages, and set CUDA_HOME to "
@@ -196,9 +199,11 @@ def _header_error(nvcc: str, environ: Mapping[str, str]) -> str | None:
     first error. A compiler that gives no answer has none: the engine reports that."""
     command = [nvcc, "-E", "-std=c++17", "-x", "cu", os.devnull]
     command += [f"--pre-include={header}" for header in _KERNEL_HEADERS]
-    if (spec := importlib.util.find_spec("flashinfer")) and spec.origin:
+    spec = importlib.util.find_spec("flashinfer")
+    if spec and spec.origin:
         command.append(f"-I{Path(spec.origin).parent}/data/cccl/libcudacxx/include")
-    if compiler := environ.get("CC"):
+    compiler = environ.get("CC")
+    if compiler:
         command += ["-ccbin", compiler]
     try:
         command += shlex.split(environ.get("FLASHINFER_EXTRA_CUDAFLAGS", ""))

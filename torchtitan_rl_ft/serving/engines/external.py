@@ -64,7 +64,8 @@ def server_warnings(url: str, info: Mapping[str, Any]) -> list[str]:
     version = _sglang_version(info)
     if version is None:
         return []
-    if untested := versions.untested("sglang", version):
+    untested = versions.untested("sglang", version)
+    if untested:
         return [f"{untested}: {url} (rollout.external_urls)"]
     if not info.get("admin_api_key"):
         return [f"{url} runs sglang {version}, which refuses weight updates: {_ADMIN_KEY_REMEDY}"]
@@ -76,7 +77,8 @@ def unfit_settings(info: Mapping[str, Any], rollout: RolloutSection) -> str | No
     context, needed = info.get("context_length"), rollout.longest_sample + UNUSED_TOKENS
     if isinstance(context, int) and context < needed:
         return f"would cut the longest responses short: start it with --context-length {needed}"
-    if problem := small_cache(info, rollout):
+    problem = small_cache(info, rollout)
+    if problem:
         return problem
     reports_sets = rollout.truncating_keys and can_report_choices(rollout)
     if reports_sets and info.get("incremental_streaming_output") is False:
@@ -245,7 +247,8 @@ class ExternalSlot(Slot):
             self._incarnation = ExternalIncarnation(engine, self._shared, self)
             self.starts += 1
             self.last_failure = await self._run_incarnation(self._incarnation)
-            if (retry := self._give_up_if_wrong()) is not None:
+            retry = self._give_up_if_wrong()
+            if retry is not None:
                 await self.back_off(retry)
             if engine.version is not None:  # it has served, and may be back already
                 self._missing_mono_s = clock.now()
@@ -290,7 +293,8 @@ class ExternalSlot(Slot):
             return False
         with contextlib.suppress(*NO_ANSWER):  # a proxy may hide the settings
             info = await self._client.server_info(CALL_LIMIT_S)
-            if problem := unfit_settings(info, self._shared.rollout):
+            problem = unfit_settings(info, self._shared.rollout)
+            if problem:
                 self._refuse(problem)
                 return False
         return True

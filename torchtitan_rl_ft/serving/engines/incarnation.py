@@ -53,7 +53,8 @@ class EngineLife:
         self.engine.move(EngineState.STALE, "up, holds no published version")
         while True:
             await self.engine.changes.wait_until(self._behind, math.inf)
-            if (target := self._target) is not None and self._behind():
+            target = self._target
+            if target is not None and self._behind():
                 await self._update(target)
 
     async def _update(self, target: Target) -> None:
@@ -139,7 +140,8 @@ class Incarnation(EngineLife):
             reason = next(t for t in tasks if t.done()).result()
             # If the server has exited, report that. The exits of its workers are only a
             # consequence.
-            if (ended := engine.process.ended) is not None:
+            ended = engine.process.ended
+            if ended is not None:
                 reason = f"{ended} while {engine.state}"
             if engine.incident.fatal is None and not (self.ending or engine.evicted):
                 reason = await self._adapt_to_memory() or reason
@@ -331,7 +333,8 @@ class Incarnation(EngineLife):
             info = await self.engine.client.server_info(timeout_s=10.0)
         except (EngineUnreachable, EngineRefused, AnswerInvalid):
             return False
-        if problem := small_cache(info, self._shared.rollout):
+        problem = small_cache(info, self._shared.rollout)
+        if problem:
             raise Retire(f"it {problem}")
         return True
 

@@ -217,7 +217,8 @@ class SGLangCommands:
                 shared += layout_arguments(model)
             variables |= derived.variables()
         warning = ""
-        if (fraction := self._fractions.get(key := (plan.group.name, gpu_bytes))) is None:
+        fraction = self._fractions.get(key := (plan.group.name, gpu_bytes))
+        if fraction is None:
             fraction = self._fractions[key] = self._fraction(plan.group, gpu_bytes)
             warning = fraction.recall()
         if ahead:
@@ -263,13 +264,15 @@ class SGLangCommands:
 
     def adapt(self, slot: int, shortage: Shortage, tries: int) -> tuple[bool, str]:
         self._short.add(slot)
-        if (start := self._started.get(slot)) is None:
+        start = self._started.get(slot)
+        if start is None:
             return True, "restarting it, because an earlier serving role chose its settings"
         return start.search.adapt(start.fraction, shortage, tries, clock.now() - start.began_s)
 
     def started(self, slot: int) -> None:
         self._short.discard(slot)
-        if (start := self._started.get(slot)) is not None:
+        start = self._started.get(slot)
+        if start is not None:
             start.search.started(start.fraction)
 
     def _options(self, group: EngineGroup) -> EngineOptions:
@@ -329,7 +332,8 @@ class SGLangCommands:
 
     def _program(self, programs: Path) -> list[str]:
         module = sglang_cpu if self.on_cpu else sglang_server
-        if python := self._rollout.engine_python:
+        python = self._rollout.engine_python
+        if python:
             # By path, because this package need not be installed there.
             return [python, str(programs / Path(str(module.__file__)).name)]
         return [sys.executable, "-m", module.__name__]
@@ -363,7 +367,8 @@ class SGLangCommands:
 
     def _transfer_env(self, group: EngineGroup, host: EngineHost) -> dict[str, str]:
         """Defaults for a prefill or decode engine."""
-        if (backend := transfer_backend_of(self._rollout, group)) is None:
+        backend = transfer_backend_of(self._rollout, group)
+        if backend is None:
             return {}
         # SGLang fails a request that has waited 300 s for the other engine, even if that is only
         # busy. Health checks and the request's own timeout end the wait instead.

@@ -126,6 +126,7 @@ class NextEngine:
         return process, gate
 
     async def _end(self) -> None:
-        if (process := self._process) is not None:
+        process = self._process
+        if process is not None:
             await process.end(self._shared.rollout.cleanup_timeout)
             self._process = None

@@ -50,10 +50,12 @@ class Shortage:
 
 def shortage_in(logs: Iterable[Path]) -> Shortage | None:
     for line in (line for log in logs for line in _last_errors(log)):
-        if found := re.search(_NO_CACHE, line):
+        found = re.search(_NO_CACHE, line)
+        if found:
             needed = re.search(r"--mem-fraction-static above (\d\.\d+)", line)
             return Shortage("no room for the KV cache", True, float(needed[1]) if needed else 0.0)
-        if found := re.search(FAILED_ALLOCATION, line):
+        found = re.search(FAILED_ALLOCATION, line)
+        if found:
             return Shortage(found[0])
     return None
 

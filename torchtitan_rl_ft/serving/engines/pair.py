@@ -167,7 +167,8 @@ class _PromptRoutes:
         if meta["completion_tokens"] and sample not in self._prefilled:
             self._waiting.setdefault(sample, []).append(message)
             return
-        if prompt := self._prefilled.get(sample):
+        prompt = self._prefilled.get(sample)
+        if prompt:
             meta[FIELD], self._prefilled[sample] = prompt + meta.get(FIELD, b""), b""
         self._take(message)
 

@@ -289,7 +289,8 @@ class EnginePool:
         engine that is set aside, or for a joined one, whose link shows at once if it dies."""
         probed = EngineState.SERVING, EngineState.SUSPECT
         engines = [e for e in self._shared.engines() if e.state in probed and not e.aside]
-        if silent := [e for e in engines if not e.answered_within(recent_s)]:
+        silent = [e for e in engines if not e.answered_within(recent_s)]
+        if silent:
             tasks = [asyncio.create_task(race(self._verdict(e), _until_aside(e))) for e in silent]
             _, late = await asyncio.wait(tasks, timeout=timeout_s)
             for task in late:
@@ -330,7 +331,8 @@ class EnginePool:
     def _failures(self) -> Iterator[BaseException]:
         """Unexpected exceptions of the pool's tasks."""
         found = [slot.failure for slot in self.slots]
-        if (task := self._assigning) is not None and task.done() and not task.cancelled():
+        task = self._assigning
+        if task is not None and task.done() and not task.cancelled():
             found.append(task.exception())
         return (f for f in found if f is not None)
 
@@ -344,7 +346,8 @@ class EnginePool:
         minimum, now_s = self._minimum, clock.now()
         minimum.timeout_s = self._shared.parking.below_minimum_timeout_s
         policies = [s.policy for s in self.members]
-        if (missing := self._shortage({p for p in policies if not p.missing})) is None:
+        missing = self._shortage({p for p in policies if not p.missing})
+        if missing is None:
             minimum.reset()
             return math.inf
         kinds = {s.plan.takes_versions for s in self.members if s.policy.parked}

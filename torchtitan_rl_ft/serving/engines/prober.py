@@ -221,7 +221,8 @@ class _Check:
         self._probes.append(asyncio.create_task(self._ask(max(0.001, left_s))))
         refused_until = float("inf")
         while True:
-            if sign := self._sign_of_life(progress):
+            sign = self._sign_of_life(progress)
+            if sign:
                 return sign
             waiting = {p for p in self._probes if not p.done()}
             now = clock.now()
@@ -292,7 +293,8 @@ class _Check:
         watched = await self._pulses.watched(self._engine, readings)
         prefilling = await self._prefilling()
         # A long prefill may have ended during those waits.
-        if sign := self._sign_of_life(progress):
+        sign = self._sign_of_life(progress)
+        if sign:
             return HealthVerdict(Health.ALIVE, sign)
         silent_s = clock.now() - self._engine.history.progress_mono_s
         overdue = silent_s >= self._limits.pass_s

@@ -170,7 +170,8 @@ class EngineProcess:
     @property
     def ended(self) -> str | None:
         """How a node exited or was lost, in words, or None while all run."""
-        if lost := next((p.lost for p in self.processes if p.lost), None):
+        lost = next((p.lost for p in self.processes if p.lost), None)
+        if lost:
             return lost
         for n, server in enumerate(self.processes):
             if server.ended:

@@ -112,7 +112,8 @@ class EnginePulses:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(ANSWER_S):
                 for record in await self._records(engine):
-                    if activity := await _call(engine, record, activity_of, record.id):
+                    activity = await _call(engine, record, activity_of, record.id)
+                    if activity:
                         found[record.rank] = record, activity
         return found
 

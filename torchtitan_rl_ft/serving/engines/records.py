@@ -157,7 +157,8 @@ class EngineRecords:
 
     def read(self) -> list[EngineRecord]:
         """The records of an earlier serving role. Raises RecordsCorrupt."""
-        if (content := read_if_exists(self.path)) is None:
+        content = read_if_exists(self.path)
+        if content is None:
             return []
         try:
             given = json.loads(content)

@@ -166,7 +166,8 @@ class Leg:
         """Replace the estimated versions with those in SGLang's last message."""
         draft, start = self.draft, self._start
         known = draft.versions[start:]
-        if len(wrong := np.flatnonzero(np.not_equal(known, versions[: len(known)]))):
+        wrong = np.flatnonzero(np.not_equal(known, versions[: len(known)]))
+        if len(wrong):
             draft.revised.append(start + int(wrong[0]))
         draft.versions[start:] = versions
 

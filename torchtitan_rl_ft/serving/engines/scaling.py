@@ -62,7 +62,8 @@ class Scaling:
     def restore(self, job_id: str) -> None:
         """Before the pool opens: use the slots that the job `job_id` last asked for."""
         self._job_id = job_id
-        if (content := read_if_exists(self._file)) is None:
+        content = read_if_exists(self._file)
+        if content is None:
             return
         try:
             stored = json.loads(content)
@@ -128,7 +129,8 @@ class Scaling:
         Raises ScaleRefused."""
         slots = self._pool.slots
         await self._shared.changes.wait_until(lambda: not any(s.leaving for s in slots), timeout_s)
-        if leaving := [s.name for s in slots if s.leaving]:
+        leaving = [s.name for s in slots if s.leaving]
+        if leaving:
             raise ScaleRefused(f"still stopping {', '.join(leaving)}; try again in a moment")
 
     def _layout_problem(self) -> str | None:
@@ -142,7 +144,8 @@ class Scaling:
         return None
 
     def _size_problem(self, engines: int) -> str | None:
-        if (more := engines - self.count) > 0:
+        more = engines - self.count
+        if more > 0:
             if not self._on_this_host:
                 return None
             devices = self._shared.commands.devices
@@ -201,7 +204,8 @@ def _memory_problem(more: int, engine_pids: Iterable[int]) -> str | None:
 
 def _device_problem(wanted: Collection[int], taken: Collection[int]) -> str | None:
     """Why new engines cannot have the GPUs `wanted`."""
-    if shared := set(wanted) & set(taken):
+    shared = set(wanted) & set(taken)
+    if shared:
         return f"GPU {min(shared)} already has an engine: remove --base-gpu-id from engine_args"
     visible = len(visible_gpus())
     if wanted and visible and max(wanted) >= visible:

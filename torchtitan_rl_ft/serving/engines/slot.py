@@ -267,7 +267,8 @@ class Slot(SupervisedProcess):
         if self.lent is not None:
             await self._next.discard()
         await shared.changes.wait_until(lambda: self.lent is None, math.inf)
-        if (lost := self._lost) is not None and not (refused or self.policy.parked):
+        lost = self._lost
+        if lost is not None and not (refused or self.policy.parked):
             await shared.changes.wait_until(lambda: shared.may_start(lost), math.inf)
         if self.leaving:
             return False
@@ -341,7 +342,8 @@ class Slot(SupervisedProcess):
         try:
             reason = await self._run_incarnation(incarnation)
         finally:  # also when serving ends, so that the next job keeps off these GPUs
-            if survivors := engine.process.survivors:
+            survivors = engine.process.survivors
+            if survivors:
                 self.host_failed = True
                 await self._next.discard()
                 await self.fence(survivors)
@@ -363,7 +365,8 @@ class Slot(SupervisedProcess):
 
     def next_retry(self) -> Retry:
         """The first death that a prompt causes is excused only later, once the prompt is found."""
-        if (retry := self._give_up_if_wrong()) is not None:
+        retry = self._give_up_if_wrong()
+        if retry is not None:
             return retry
         since_s = clock.real() - self.policy.limits.window_s
         for died_s, incident in self._charged:

@@ -174,7 +174,8 @@ class Gate:
             refusal.force_close()
             return refusal
         self._listener.admit(request.protocol)
-        if (release := request.headers.get(m.RELEASE_HEADER)) != __version__:
+        release = request.headers.get(m.RELEASE_HEADER)
+        if release != __version__:
             return error_response(
                 412,
                 f"the job runs torchtitan_rl_ft {__version__} and this machine {release}: install "
@@ -266,7 +267,8 @@ class Gate:
         websocket = web.WebSocketResponse(max_msg_size=MAX_MESSAGE_BYTES, compress=False)
         await websocket.prepare(request)
         link = Link(websocket)
-        if (refusal := self._refused.get(hello.id)) is not None:
+        refusal = self._refused.get(hello.id)
+        if refusal is not None:
             await link.close(refusal)
             return websocket
         self._links += 1

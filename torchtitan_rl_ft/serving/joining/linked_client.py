@@ -43,7 +43,8 @@ class LinkedClient(EngineClient):
             answer.fail(self.bye.text if self.bye else "this engine is retired")
 
     def _take(self, part: Part) -> None:
-        if (answer := self._answers.get(part.exchange)) is not None:
+        answer = self._answers.get(part.exchange)
+        if answer is not None:
             answer.take(part)
 
     @override

@@ -50,7 +50,8 @@ class Listener:
 
     def admit(self, handler: web.RequestHandler) -> None:
         """Let a connection stay, because it has shown the ticket."""
-        if (stranger := self._strangers.pop(handler, None)) is not None:
+        stranger = self._strangers.pop(handler, None)
+        if stranger is not None:
             stranger.admitted.set()
 
     async def _greet(

@@ -55,7 +55,8 @@ class LocalCopies:
     def lacks_writer(self, server: WeightServer, step: int) -> bool:
         if step != self.step or server in self._publishers:
             return False
-        if (writing := self.writing.get(server)) and (writing.step == step or not writing.upload):
+        writing = self.writing.get(server)
+        if writing and (writing.step == step or not writing.upload):
             return False
         return all(copy.version.step != step for copy in server.copies.values())
 
@@ -66,7 +67,8 @@ class LocalCopies:
             return False
         late_s = clock.now() - self._written_s
         limit_s = SKEW_S + self._written_s - self._began_s
-        if (writing := self.writing.get(server)) and writing.step == step:
+        writing = self.writing.get(server)
+        if writing and writing.step == step:
             return late_s < max(limit_s, self.transfer_s.get(server, 0.0))
         return self.offered.get(server) == step - 1 and late_s < limit_s
 

@@ -124,7 +124,8 @@ class PublishedVersions:
         Warn if it is damaged. One in shared memory normally ends with its job, and the trainer is
         asked to publish it again. A publish that completes meanwhile takes precedence.
         """
-        if (numbered := self._restoring) is None:
+        numbered = self._restoring
+        if numbered is None:
             return
         limit_s = self._shared.rollout.engine_start_timeout_s
         try:
@@ -250,7 +251,8 @@ class PublishedVersions:
         self._tasks.discard(task)
         if task.cancelled():
             return
-        if (error := task.exception()) is not None:
+        error = task.exception()
+        if error is not None:
             # Report the error as an event, because the sender may have stopped waiting for it.
             ev.emit(self._events, ev.Warn, cause=f"not published: {error}")
 
@@ -308,10 +310,12 @@ class PublishedVersions:
             self._require(numbered, manifest, proofs)
 
         step = request.step
-        if (numbered := self._already_current(request.version, store)) is not None:
+        numbered = self._already_current(request.version, store)
+        if numbered is not None:
             return numbered
         async with lock:
-            if (numbered := self._already_current(request.version, store)) is not None:
+            numbered = self._already_current(request.version, store)
+            if numbered is not None:
                 return numbered
             with self._incoming(request) as incoming:
                 manifest = await incoming.manifest()

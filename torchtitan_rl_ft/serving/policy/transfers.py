@@ -268,7 +268,8 @@ class Transfers:
             offers: list[Transfer] = []
             for sender in free:
                 for source in sender.copies_of(manifest.digest):
-                    if missing := source.chunks - held:
+                    missing = source.chunks - held
+                    if missing:
                         offers.append(Transfer(manifest, sender, source.id, missing))
             if offers:
                 return max(offers, key=lambda o: (o.sender not in self._registering, len(o.chunks)))

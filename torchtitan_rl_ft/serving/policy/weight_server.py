@@ -146,7 +146,8 @@ class WeightServer(Sidecar):
         """Wait for the process to come up, then ping it. Returns why it has to be replaced."""
         client = ServerClient(self._shared.http, self._starting_url, self._setup.secret)
         limit_s = scaled_s(START_LIMIT_S, self._stored_bytes)
-        if (found := await self._describe(client, limit_s)) is None:
+        found = await self._describe(client, limit_s)
+        if found is None:
             return f"no answer within {limit_s:g} s of its start"
         self.copies = {copy.id: copy for copy, _ in found.copies}
         self.client, self.answered_s, self._down = client, clock.now(), asyncio.Event()
@@ -158,7 +159,8 @@ class WeightServer(Sidecar):
         await asyncio.sleep(EXIT_GRACE_S)  # if it has died, its exit is the better reason
         with contextlib.suppress(PlaceLost, TimeoutError):
             async with asyncio.timeout(ANSWER_S):
-                if where := await process.place.call(last_position, process.id):
+                where = await process.place.call(last_position, process.id)
+                if where:
                     return f"{self._failure}, at {where}"
         return self._failure
 
@@ -198,7 +200,8 @@ class WeightServer(Sidecar):
 
     async def call[T](self, request: Request, answer: type[T], timeout_s: float) -> T:
         """Restart the server if it times out or has an internal error. Raises ServerError."""
-        if (client := self.client) is None:
+        client = self.client
+        if client is None:
             raise ServerError(f"{self.name} is down{self._gone and f': {self._gone}'}")
         try:
             result = await race(client.call(request, answer, timeout_s), _fail_at(self._down))
@@ -252,7 +255,8 @@ class WeightServer(Sidecar):
 
     def holds(self, digest: str) -> Copy | None:
         """The complete copy of a manifest, if there is one."""
-        return copy if (copy := self.copy_of(digest)) and copy.complete else None
+        copy = self.copy_of(digest)
+        return copy if copy and copy.complete else None
 
     def record(
         self,

@@ -270,7 +270,8 @@ class WeightServers:
         at_once = layouts if len(self.all) == 1 else []
         self._local.publish_written(request.step)
         writers = {upload.server for upload, _ in request.uploads}
-        if unknown := writers - servers.keys():
+        unknown = writers - servers.keys()
+        if unknown:
             raise ServerError(f"there is no weight server {min(unknown)}")
         for server in self.all:
             has_it = server.name in writers or server.copy_of(manifest.digest)
@@ -332,12 +333,14 @@ class WeightServers:
         while True:
             copies: dict[WeightServer, Copy] = {}
             for server in self.all:
-                if copy := server.copy_of(numbered.manifest_digest):
+                copy = server.copy_of(numbered.manifest_digest)
+                if copy:
                     copies[server] = copy
             if not copies and self._set.settled:
                 raise WeightsLost(f"no weight server has {numbered.version}")
             for server, copy in copies.items():
-                if (manifest := await server.manifest_of(copy)) is not None:
+                manifest = await server.manifest_of(copy)
+                if manifest is not None:
                     return manifest
             await self._changes.next(RECHECK_S)
 
@@ -501,7 +504,8 @@ class NodeTransport:
                 raise TransportFailed("the engine's node was lost")
             copies: dict[WeightServer, Copy] = {}
             for server in servers:
-                if copy := server.holds(digest):
+                copy = server.holds(digest)
+                if copy:
                     copies[server] = copy
             server = next((s for s in servers if s not in copies), None)
             if server is None:

@@ -40,7 +40,8 @@ class Affinity:
     ) -> Server | None:
         """The engine with the longest of the prefixes, or else the least busy one. Equally busy
         ones take turns, because episodes that are in their tools will come back."""
-        if not (free := {(s.slot, s.version): s for s in servers if has_room(s)}):
+        free = {(s.slot, s.version): s for s in servers if has_room(s)}
+        if not free:
             return None
         least = min(free.values(), key=lambda s: (load(s), self._chosen_at.get(s.slot, 0)))
         limit = OVERLOAD_FACTOR * load(least) + OVERLOAD_SAMPLES * sample_load

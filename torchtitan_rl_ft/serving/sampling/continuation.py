@@ -134,7 +134,8 @@ def request_body(
 
     def parameters_of(index: int) -> dict[str, Any]:
         own = dict(sampling)
-        if done := len(samples[index].output_ids):
+        done = len(samples[index].output_ids)
+        if done:
             own["max_new_tokens"] = rules.max_new_tokens - done
             if rules.min_new_tokens:
                 own["min_new_tokens"] = max(0, rules.min_new_tokens - done)

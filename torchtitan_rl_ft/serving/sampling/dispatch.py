@@ -179,7 +179,8 @@ class Dispatcher:
 
     def _remember(self, attempt: LaneRequest) -> None:
         """Record which engine caches the attempt's episodes, so that their next turns go there."""
-        if prefixes := attempt.work.prefixes:
+        prefixes = attempt.work.prefixes
+        if prefixes:
             # A prefill/decode pair goes by the slot of its decode engine, which is listed last.
             self._affinity.remember(prefixes, attempt.destination.engines[-1])
 

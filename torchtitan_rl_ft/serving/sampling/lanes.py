@@ -91,7 +91,8 @@ class Lane:
 
     def room(self, samples: int, now_s: float) -> int:
         """How many of `samples` to send now. They are split only if they exceed the window."""
-        if (window := self.window(now_s)) is None:
+        window = self.window(now_s)
+        if window is None:
             return samples
         samples = min(samples, window)
         return samples if now_s >= self._paused_until_s and self.queued + samples <= window else 0

@@ -295,7 +295,8 @@ class Router:
             return
         except _Withdrawn:
             self.moved_samples += sum(not leg.ended for leg in legs)
-            work.target = move.target if (move := attempt.moves.get(None)) else None
+            move = attempt.moves.get(None)
+            work.target = move.target if move else None
             work.was_withdrawn = True
             self._close_legs(work, attempt)
             return
@@ -346,7 +347,8 @@ class Router:
         if request.trace:
             for leg in legs:
                 leg.times = LegTimes(self._clock())
-        if kinds := request.record_kinds():
+        kinds = request.record_kinds()
+        if kinds:
             first = first_recorded_input(request, work.drafts, indices)
             for leg in legs:
                 inputs = len(request.input_ids) + len(leg.draft.output_ids)
@@ -485,7 +487,8 @@ class Router:
             if not isinstance(index, int) or not 0 <= index < len(legs):
                 raise AnswerInvalid(f"{engine.name}: sample {index!r} was not asked for")
             leg, now_s = legs[index], self._clock()
-            if new := leg.take(message):
+            new = leg.take(message)
+            if new:
                 self.drawn_tokens += new
                 heard_s[group] = lane.heard_s = attempt.heard_s = now_s
                 engine.made_progress(now_s)

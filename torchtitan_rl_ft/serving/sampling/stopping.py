@@ -63,6 +63,7 @@ class Stopper:
     def _read(self, draft: Draft) -> tuple[int | None, str]:
         """The length at the first stop string, or else the start tag of an open thought."""
         stops, ids = self._stops, draft.output_ids.tolist()
-        if (length := stops.length(self._tokenizer, ids)) or stops.count_in_thinking:
+        length = stops.length(self._tokenizer, ids)
+        if length or stops.count_in_thinking:
             return length, ""
         return None, stops.thinking.after(decode(self._tokenizer, ids)).opened

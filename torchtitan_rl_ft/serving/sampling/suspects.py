@@ -94,7 +94,8 @@ class Suspects(dict[Hashable, SuspectPrompt]):
 
     def clear_samples(self, prompt: Hashable, indices: Iterable[int]) -> None:
         """These samples are harmless. Their siblings on other engines may not be."""
-        if (suspect := self.get(prompt)) is None:
+        suspect = self.get(prompt)
+        if suspect is None:
             return
         for index in indices:
             suspect.reached_tokens.pop(index, None)

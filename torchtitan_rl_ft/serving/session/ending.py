@@ -30,8 +30,10 @@ class EnginesEnded:
 
 async def end_engines(folder: SessionFolder, deadline_mono_s: float) -> EnginesEnded:
     """Raises SessionUnreadable."""
-    if (address := folder.cluster()) is not None:
-        if (why := await _free_places(address, folder.places_owner, deadline_mono_s)) is None:
+    address = folder.cluster()
+    if address is not None:
+        why = await _free_places(address, folder.places_owner, deadline_mono_s)
+        if why is None:
             return EnginesEnded()
         return EnginesEnded(
             problem=f"session {folder.id}: the Ray cluster at {address} {why}; any engines that "

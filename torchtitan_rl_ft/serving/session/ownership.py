@@ -109,7 +109,8 @@ def why_not_attached(
             f"session {record.id} was started by another release of torchtitan_rl_ft than "
             f"{__version__}, so its engines cannot be reused: end them with {end}. The run is kept"
         )
-    if changed := differences(record.frozen, claim.frozen):
+    changed = differences(record.frozen, claim.frozen)
+    if changed:
         return (
             f"session {record.id} was started with another configuration: {'; '.join(changed)}. "
             f"Change it back to reuse the running engines, or end them with {end}"
@@ -156,7 +157,8 @@ class Ownership:
             asked = claim
             if by_hand and before is not None:  # allowed by hand; engines that differ are ended
                 asked = replace(claim, frozen=before.frozen)
-            if reason := why_not_attached(before, asked, self._alive):
+            reason = why_not_attached(before, asked, self._alive)
+            if reason:
                 raise NotOwner(reason)
             record = before or SessionRecord(claim.session, claim.rule, serving)
             record = replace(record, serving=serving, by_hand=by_hand)
@@ -176,7 +178,8 @@ class Ownership:
     async def attach(self, claim: Claim) -> None:
         """Give the session to the job of `claim`. Idempotent. Raises NotOwner."""
         async with self._lock:
-            if reason := why_not_attached(self.record, claim, self._alive):
+            reason = why_not_attached(self.record, claim, self._alive)
+            if reason:
                 raise NotOwner(reason)
             if self.record.owner == claim.owner:
                 return

@@ -66,7 +66,8 @@ class ReaperProcess(SupervisedProcess):
             await wait_if_terminated(await process.wait())
         finally:
             recovery.cancel()
-        if not (file := self._ownership.folder.record_file).exists():
+        file = self._ownership.folder.record_file
+        if not file.exists():
             raise FileNotFoundError(
                 f"{file} was removed while the session was in use, so its engines are stopped; "
                 "use `torchtitan stop` to end a session"

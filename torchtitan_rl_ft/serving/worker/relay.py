@@ -76,7 +76,8 @@ class Relay:
             self._arriving[number] = part.head, bytearray()
         if part.error:
             self._arriving.pop(number, None)
-            if (task := self._answering.get(number)) is not None:
+            task = self._answering.get(number)
+            if task is not None:
                 task.cancel()
         elif number in self._arriving:
             head, body = self._arriving[number]
@@ -115,7 +116,8 @@ class Relay:
         weights, path = self._weights, str(self._weights.folder)
         while True:
             manifest = await weights.hold(digest, self)
-            if (layout := self._predicted) is None:
+            layout = self._predicted
+            if layout is None:
                 return m.Held(path, None)
             folder, data = weights.folder, weights.data
             proof = await asyncio.to_thread(derive_proof, folder, manifest, layout, data)

@@ -90,7 +90,8 @@ class LocalWeights:
 
     async def verify(self) -> int:
         """Hash the copy, and have the damaged chunks fetched again. Returns their number."""
-        if (manifest := self.manifest) is None:
+        manifest = self.manifest
+        if manifest is None:
             return 0
         held, data = self._chunks[manifest.digest], self.data
         damaged = await asyncio.to_thread(

@@ -75,7 +75,8 @@ class Worker:
                 self._say("the job's settings have changed, so the engines start again")
 
     async def _serve(self, offer: m.Offer) -> None:
-        if odd := [name for name in offer.files if not is_metadata(name)]:
+        odd = [name for name in offer.files if not is_metadata(name)]
+        if odd:
             raise ConfigError(f"the job has sent {odd[0]!r}, which is no file of a model")
         rollout = self._rollout(offer)
         with _own_folder(self._options.folder) as folder:

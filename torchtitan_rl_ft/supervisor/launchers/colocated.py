@@ -98,7 +98,8 @@ class ColocatedTrainers(RayLauncher):
             return await super().reserve(needs)
         except NoRoom as e:
             cause = f"{e}, counting those of the colocated engines"
-            if missing := self._unplaced():
+            missing = self._unplaced()
+            if missing:
                 cause = f"it runs on the devices of colocated engines, and {missing[0]} has none"
             raise NoRoom(cause, ENGINES_WAIT_S * self._engines_coming()) from None
 

@@ -73,7 +73,8 @@ def receive_notice(live: RunFolder, notice: Notice) -> None:
     if notice.paused is not None:
         board = Board.of(live.path)
         with contextlib.suppress(OSError):  # without a board, a storage error ends the trainer
-            if (state := board.state() or board.open("")).cause != notice.paused:
+            state = board.state() or board.open("")
+            if state.cause != notice.paused:
                 board.publish(state.with_cause(notice.paused))
     for name, address in notice.roles.items():
         if address is None:

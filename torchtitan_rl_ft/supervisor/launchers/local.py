@@ -165,7 +165,8 @@ class LocalLauncher:
         oom_kills.watch()
         own = _local(place)
         child = None
-        if forks := self._server(spec.preload, spec) if spec.preload else self._forks:
+        forks = self._server(spec.preload, spec) if spec.preload else self._forks
+        if forks:
             child = await forks.fork(
                 spec.argv,
                 log=spec.log,

@@ -90,7 +90,8 @@ class NodeRecord(ErrorRecord):
     @classmethod
     def read(cls, folder: RunFolder) -> NodeRecord:
         """Raises OSError."""
-        (record := cls(folder)).sync()
+        record = cls(folder)
+        record.sync()
         return record
 
     def sync(self) -> None:

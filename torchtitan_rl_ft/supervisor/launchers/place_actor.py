@@ -167,15 +167,18 @@ class PlaceActor:
         return time.monotonic() - process.started_mono_s
 
     async def resume(self, target: ProcessId) -> None:
-        if process := self._processes.get(target):
+        process = self._processes.get(target)
+        if process:
             process.resume()
 
     async def signal(self, target: ProcessId, signum: Signals) -> None:
-        if process := self._processes.get(target):
+        process = self._processes.get(target)
+        if process:
             process.signal(signum)
 
     async def inspect(self, target: ProcessId) -> Inspection:
-        if (process := self._processes.get(target)) is None:
+        process = self._processes.get(target)
+        if process is None:
             return Inspection(frozenset(), frozenset())
         found = await process.inspect()
         self._leaves |= found.shared_memory
@@ -183,7 +186,8 @@ class PlaceActor:
 
     async def end(self, target: ProcessId, timeout_s: float) -> list[ProcessId]:
         process = self._processes.get(target)
-        if survivors := await process.end(timeout_s) if process else []:
+        survivors = await process.end(timeout_s) if process else []
+        if survivors:
             revoke_claims(self._live)
         return survivors
 

@@ -110,7 +110,8 @@ class _PlaceActor(PlaceActor):
         # the main thread, so Python's signal module cannot undo that.
         ctypes.CDLL(None).signal(signal.SIGCHLD, ctypes.c_void_p(signal.SIG_DFL))
         # Ray does not show shared GPUs, nor any with RAY_EXPERIMENTAL_NOSET_CUDA_VISIBLE_DEVICES.
-        if (gpus := ray.get_gpu_ids()) or setup.identity.shared:
+        gpus = ray.get_gpu_ids()
+        if gpus or setup.identity.shared:
             setup = setup.with_gpus(gpus)
             os.environ.update(setup.env)
         super().__init__(setup, lambda: os._exit(0))

@@ -104,7 +104,8 @@ class RayLauncher:
                 nodes.remove(ranked[0])
                 with contextlib.suppress(PlaceLost):  # somebody else was faster, or it is gone
                     places.append(await self._create(ranked[0], needs))
-                    if problem := await self._check(places[-1], needs):
+                    problem = await self._check(places[-1], needs)
+                    if problem:
                         problems.append((ranked[0].name, problem))
                         await self.release([places.pop()])
         except BaseException:

@@ -265,7 +265,8 @@ class RemoteProcess:
         return await self._request(Inspection(frozenset(), frozenset()), "inspect")
 
     async def end(self, timeout_s: float) -> list[ProcessId]:
-        if not (survivors := await self._request([], "end", timeout_s)):
+        survivors = await self._request([], "end", timeout_s)
+        if not survivors:
             await self.wait()
         return survivors
 

@@ -42,7 +42,8 @@ def trainer_cluster(
 ) -> Cluster | None:
     """None if the trainers run on this host. `lender` is serving, if it gives up devices."""
     sections, folder = resolved.sections, resolved.run_folder
-    if not (plan := JobPlan.of(sections)).on_cluster:
+    plan = JobPlan.of(sections)
+    if not plan.on_cluster:
         return None
     nodes, devices = plan.spanning(ClusterPlan.read(folder).nodes_per_group).trainers.shape
     places = {name: roles.nodes for roles in plan.engines for name in roles.names}
@@ -59,7 +60,8 @@ def trainer_cluster(
 def serving_launcher(resolved: Resolved, session_id: str, events: EventLog) -> ProcessLauncher:
     """For engines and weight servers. Their places outlive the serving role."""
     sections = resolved.sections
-    if not (plan := JobPlan.of(sections)).on_cluster:
+    plan = JobPlan.of(sections)
+    if not plan.on_cluster:
         return LocalLauncher(
             warn=lambda problem: ev.emit(
                 events, ev.Warn, cause=f"the engines' fork server {problem}"

@@ -70,7 +70,8 @@ class SpanningProcess:
         # All at once, because each may wait for the imports of its fork server.
         results = await asyncio.gather(*starts, return_exceptions=True)
         parts = [r for r in results if not isinstance(r, BaseException)]
-        if errors := [r for r in results if isinstance(r, BaseException)]:
+        errors = [r for r in results if isinstance(r, BaseException)]
+        if errors:
             await asyncio.gather(*(part.end(END_TIMEOUT_S) for part in parts))
             raise errors[0]
         return cls(parts, successes)

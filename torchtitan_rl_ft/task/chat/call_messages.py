@@ -20,7 +20,8 @@ def shaped(messages: Messages, form: TokenForm, passing: Passing) -> Messages:
     """A copy of `messages` for a template of this form."""
     messages = [m | {"role": "tool"} if m["role"] in TOOL_ROLES else dict(m) for m in messages]
     for message in messages:
-        if not (calls := [dict(call) for call in message.pop("tool_calls", ())]):
+        calls = [dict(call) for call in message.pop("tool_calls", ())]
+        if not calls:
             continue
         if passing == "content":
             message["content"] += CALL_TOKENS[form].written(calls)
@@ -39,7 +40,8 @@ def _set_kimi_ids(messages: Messages) -> None:
     pairs, numbers = list(_pairs(messages)), itertools.count()
     for call in (call for message in messages for call in message.get("tool_calls", ())):
         name, number, own = call["function"]["name"], next(numbers), str(call.get("id"))
-        if not ((found := KIMI_ID.fullmatch(own)) and found["name"] == name):
+        found = KIMI_ID.fullmatch(own)
+        if not (found and found["name"] == name):
             call["id"] = f"functions.{name}:{number}"
     for message, call in pairs:
         if message["role"] == "tool":

@@ -74,7 +74,8 @@ class ChatTemplate:
                 "chat_template", template
             )
         files = {f.stem: f for f in glob(model_path, "additional_chat_templates/*.jinja")}
-        if (file := model_path / "chat_template.jinja").is_file():
+        file = model_path / "chat_template.jinja"
+        if file.is_file():
             files.setdefault("default", file)
         if isinstance(template, list):
             template = {t["name"]: t["template"] for t in template}
@@ -108,12 +109,14 @@ class ChatTemplate:
         """The text for the model to continue. A final assistant message is left open, as with
         `continue_final_message`. Raises ValueError if the template refuses the messages."""
         arguments = arguments or {}
-        if (source := self._source(arguments)) is None:
+        source = self._source(arguments)
+        if source is None:
             text = "\n\n".join(m["content"] for m in messages)
             return self._prefix + text.removeprefix(self._prefix)
         *earlier, last = messages
         continues = last["role"] == "assistant" and not arguments.get("add_generation_prompt")
-        if is_open := arguments.get("continue_final_message", continues):
+        is_open = arguments.get("continue_final_message", continues)
+        if is_open:
             last = {**last, "content": f"{last['content']}{_CUT} "}
         defaults = {"tools": None, "documents": None, "add_generation_prompt": not is_open}
         messages = [*earlier, last]
@@ -146,7 +149,8 @@ class ChatTemplate:
 
     def variables(self, arguments: Mapping[str, Any]) -> set[str]:
         """The arguments that have an effect, in the template that `arguments` select."""
-        if (source := self._source(arguments)) is None:
+        source = self._source(arguments)
+        if source is None:
             return set()
         selector = (
             {"chat_template"} if str(arguments.get("chat_template")) in self._named else set()

@@ -173,7 +173,8 @@ class Codec:
     def unknown_tokens(self, text: str) -> int:
         """Return how many tokens of `text` become the unknown token, because the vocabulary lacks
         their characters."""
-        if (unknown := getattr(self.tokenizer.model, "unk_token", None)) is None:
+        unknown = getattr(self.tokenizer.model, "unk_token", None)
+        if unknown is None:
             return 0
         count = sum(self.tokenizer.id_to_token(i) == unknown for i in self.encode(text))
         return max(0, count - text.count(unknown))
@@ -250,7 +251,8 @@ def _result_starts(folder: Path, tokenizer: Tokenizer) -> list[int]:
         # A template that takes no tool calls raises here. So does a broken template, which the
         # prompt source reports.
         with suppress(ValueError):
-            if (token_id := tokenizer.token_to_id(token)) is not None:
+            token_id = tokenizer.token_to_id(token)
+            if token_id is not None:
                 messages = shaped(chat, form, "objects")
                 text = ChatTemplate.of(folder).render(messages, {"add_generation_prompt": True})
                 if token in text:

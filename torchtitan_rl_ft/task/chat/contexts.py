@@ -30,7 +30,8 @@ class Contexts:
         `environment.max_observation_tokens`."""
         if message["role"] != "tool":
             return message
-        if (whole := message["content"]) not in self._shortened:
+        whole = message["content"]
+        if whole not in self._shortened:
             self._shortened[whole] = self._chat.shorten(whole)
         short = self._shortened[whole]
         return message if short == whole else message | {"content": short, "cut": True}

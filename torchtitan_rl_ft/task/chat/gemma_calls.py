@@ -16,7 +16,8 @@ _CLOSING = {"{": "}", "[": "]"}
 
 def read_gemma(text: str) -> tuple[str, dict[str, Any]] | None:
     """The name and arguments in the text between a call's tokens. None if it is malformed."""
-    if not (start := _START.match(text)):
+    start = _START.match(text)
+    if not start:
         return None
     try:
         arguments, end = _value(text, start.end())
@@ -28,16 +29,20 @@ def read_gemma(text: str) -> tuple[str, dict[str, Any]] | None:
 def _value(text: str, at: int) -> tuple[Any, int]:
     """The value at `at`, and the end of the white space after it. Raises ValueError."""
     at = _skip(text, at)
-    if string := _STRING.match(text, at):
+    string = _STRING.match(text, at)
+    if string:
         return string[1], _skip(text, string.end())
-    if scalar := _SCALAR.match(text, at):  # earlier templates write null as None
+    scalar = _SCALAR.match(text, at)
+    if scalar:  # earlier templates write null as None
         return json.loads(scalar[0].replace("None", "null")), _skip(text, scalar.end())
-    if not (closing := _CLOSING.get(text[at : at + 1])):
+    closing = _CLOSING.get(text[at : at + 1])
+    if not closing:
         raise ValueError("expected a value")
     keys, items, at = [], [], _skip(text, at + 1)
     while not text.startswith(closing, at):
         if closing == "}":
-            if not (key := _KEY.match(text, at)):
+            key = _KEY.match(text, at)
+            if not key:
                 raise ValueError("expected a key")
             keys.append(key[1].strip())
             at = key.end()

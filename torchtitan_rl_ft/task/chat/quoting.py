@@ -78,7 +78,8 @@ class Quoter:
     def pieces(self, text: str) -> list[str]:
         """Split a chat before the end of each turn. The pieces have the same tokens apart as they
         have together."""
-        if not (separator := next((each for each in self._separators if each in text), "")):
+        separator = next((each for each in self._separators if each in text), "")
+        if not separator:
             return [text]
         first, *others = text.split(separator)
         return [first, *(separator + piece for piece in others)]
@@ -94,7 +95,8 @@ class Quoter:
         while keep >= 2:
             head, tail = offsets[keep - keep // 2][0], offsets[-(keep // 2) - 1][1]
             short = text[:head] + _OMISSION + text[tail:]
-            if (excess := len(self._offsets(short)) - limit) <= 0:
+            excess = len(self._offsets(short)) - limit
+            if excess <= 0:
                 return short
             keep -= excess
         return text[: offsets[limit][0]]
@@ -108,7 +110,8 @@ class Quoter:
     def _controls(self, text: str, encoding: Encoding) -> Iterator[tuple[int, int, int]]:
         """The position, first character and end of each control token that `text` spells."""
         for n, i in enumerate(encoding.ids):
-            if (token := self._control.get(i)) and (span := encoding.token_to_chars(n)):
+            token = self._control.get(i)
+            if token and (span := encoding.token_to_chars(n)):
                 start, end = span
                 if token != self._unknown or token in text[start:end]:
                     yield n, start, end
@@ -116,7 +119,8 @@ class Quoter:
     def _spell(self, text: str, continues: bool) -> Iterator[int]:
         # SentencePiece adds a space at the start of a text, so put a token before it.
         for i in self._ordinary.encode(_KEY * continues + text).ids[continues:]:
-            if (token := self._control.get(i)) and token != self._unknown:  # also in the vocabulary
+            token = self._control.get(i)
+            if token and token != self._unknown:  # also in the vocabulary
                 pieces = (j for c in token for j in self._ordinary.encode(_KEY + c).ids[1:])
                 yield from (j for j in pieces if j not in self._control)
             else:

@@ -48,7 +48,8 @@ class StopStrings:
             ends_thought = any(tag in string for tag in END_TAGS.values())
             edges = [0, len(text)] if self.count_in_thinking or ends_thought else outside
             for start, end in zip(edges[::2], edges[1::2], strict=True):
-                if (at := text.find(string, max(0, start - len(string) + 1), end)) >= 0:
+                at = text.find(string, max(0, start - len(string) + 1), end)
+                if at >= 0:
                     yield at, at + len(string)
 
 

@@ -71,7 +71,8 @@ def parse_reply(
                 calls.append(call)
                 at = end
                 continue
-        if not (tag := next_tag.search(text, at)):
+        tag = next_tag.search(text, at)
+        if not tag:
             break
         content += text[at : tag.start()]
         if tag[0] in END_TAGS:
@@ -99,7 +100,8 @@ def parse_reply(
             calls += found[: max_calls + _SPARE_TAGS]
     content += text[at:]
     for call in calls:
-        if (name := call["function"]["name"]) not in tools and "error" not in call:
+        name = call["function"]["name"]
+        if name not in tools and "error" not in call:
             call["error"] = f"There is no tool {excerpt(name)}. The tools are: {', '.join(tools)}."
     for call in calls[max_calls:]:
         call["error"] = f"Too many tool calls in one reply: the limit is {max_calls}."

@@ -185,7 +185,8 @@ class ToolTemplate:
         if not self._shows("tool", tools=[_PROBE_TOOL]):
             return "tagged", "the model's chat template drops tool results"
         called = self._try([_ASKED, _CALLED, _ANSWERED], tools=[_PROBE_TOOL])
-        if form := _form_of(called, asked, "tagged", "xml", "bare"):
+        form = _form_of(called, asked, "tagged", "xml", "bare")
+        if form:
             return form, ""
         return (
             "tagged",
@@ -281,7 +282,8 @@ def _with_ids(messages: Messages) -> Messages:
     unanswered: list[tuple[Any, str]] = []  # the given id and the shown one
     messages = list(map(dict, messages))
     for message in messages:
-        if calls := message.get("tool_calls"):
+        calls = message.get("tool_calls")
+        if calls:
             ids = [c["id"] if is_mistral_id(c.get("id")) else next(fresh) for c in calls]
             unanswered = [(c.get("id"), shown) for c, shown in zip(calls, ids, strict=True)]
             message["tool_calls"] = [c | {"id": i} for c, i in zip(calls, ids, strict=True)]

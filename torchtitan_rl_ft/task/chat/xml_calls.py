@@ -29,7 +29,8 @@ _MAX_DEPTH = 8  # a schema may refer to itself
 
 def read_function(text: str, schemas: Mapping[str, Any]) -> tuple[str, dict[str, Any]]:
     """The name and arguments in the text between a call's tags. Raises ValueError."""
-    if not (start := _START.match(text)):
+    start = _START.match(text)
+    if not start:
         raise ValueError(_FORM)
     schema, arguments, at = schemas.get(start[1]), {}, start.end()
     properties = _properties(schema)
@@ -91,7 +92,8 @@ def _converted(value: str, kind: str) -> Any:
 def _properties(schema: Any) -> dict[str, Any]:
     if not isinstance(schema, dict):
         return {}
-    if isinstance(properties := schema.get("properties"), dict):
+    properties = schema.get("properties")
+    if isinstance(properties, dict):
         return properties
     branches = reversed(_items(schema, "anyOf", "oneOf", "allOf"))
     return {name: each for branch in branches for name, each in _properties(branch).items()}
@@ -106,11 +108,14 @@ def _type(schema: Any, root: Any, depth: int) -> str | None:
         found = (_type(branch, root, depth - 1) for branch in _items(schema, *keys))
         return [kind for kind in found if kind]
 
-    if declared := _items(schema, "type"):
+    declared = _items(schema, "type")
+    if declared:
         return next((str(kind).lower() for kind in declared if kind != "null"), None)
-    if options := types("anyOf", "oneOf"):
+    options = types("anyOf", "oneOf")
+    if options:
         return "string" if "string" in options else options[0]
-    if kinds := {_ENUM_TYPES.get(type(value), "string") for value in _items(schema, "enum")}:
+    kinds = {_ENUM_TYPES.get(type(value), "string") for value in _items(schema, "enum")}
+    if kinds:
         return kinds.pop() if len(kinds) == 1 else "string"
     if "allOf" in schema:
         return next((kind for kind in types("allOf") if kind != "string"), "string")
@@ -123,7 +128,8 @@ def _types(schema: Any, root: Any, depth: int) -> set[str]:
     """All JSON types that a schema names. An integer counts as a number."""
     if not isinstance(schema, dict) or not depth:
         return set()
-    if declared := _items(schema, "type"):
+    declared = _items(schema, "type")
+    if declared:
         known = {kind[:3]: kind for kind in _JSON_TYPES.values()} | _SYNONYMS
         return {known.get(str(kind).lower()[:3], "string") for kind in declared}
     branches = [*_items(schema, "anyOf", "oneOf", "allOf"), _target(schema, root)]

@@ -98,7 +98,8 @@ def read_tests(row: Row) -> Tests:
 def check_tests(row: Row) -> None:
     """Raises BadRow. Small data is scanned more than once, so good rows are remembered."""
     values = _values(row)
-    if (digest := xxhash.xxh3_128_intdigest(pickle.dumps(values))) not in _checked:
+    digest = xxhash.xxh3_128_intdigest(pickle.dumps(values))
+    if digest not in _checked:
         _parse(values)
         if len(_checked) < REMEMBERED_ROWS:
             _checked.add(digest)
@@ -120,7 +121,8 @@ def read_solutions(row: Row) -> tuple[str, list[str]]:
             pairs = zip(value.get("language", ()), value.get("solution", ()), strict=False)
             value = [text for language, text in pairs if language == _PYTHON_3]
         items = value if isinstance(value, list) else [value]
-        if texts := [item for item in items if isinstance(item, str) and item.strip()]:
+        texts = [item for item in items if isinstance(item, str) and item.strip()]
+        if texts:
             return column, texts
     return "", []
 
@@ -144,7 +146,8 @@ def _read(values: Row) -> Tests:
 def _parse(values: Row) -> Scripts | Calls | str:
     """The cases, or the test code. Raises BadRow."""
     groups = ([name for name in group if _fold(name) in values] for group in TEST_COLUMNS)
-    if not (columns := next(filter(None, groups), None)):
+    columns = next(filter(None, groups), None)
+    if not columns:
         raise BadRow(
             "no tests: the reward code needs a value in 'tests', 'test', 'test_list', "
             "'input_output' or another of the columns in docs/reference/rewards.md#code"
@@ -352,7 +355,8 @@ def _calls_check(source: str) -> bool:
 
 def _assertions(source: str, values: Row) -> Assertions:
     names, modules = _taken_names(source)
-    if entry_point := _entry_point(source, values):
+    entry_point = _entry_point(source, values)
+    if entry_point:
         names = (re.split(r"\W", entry_point)[0],)
     names = tuple(name for name in names if name.isidentifier() and not iskeyword(name))
     prelude = _prelude(values.get("prompt")) if "entrypoint" in values else ""

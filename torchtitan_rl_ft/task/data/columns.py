@@ -49,7 +49,8 @@ class Columns:
         return any(not blank(v) and (numbers or not str(v).isdigit()) for v in values)
 
     def named(self, key: str, option: str) -> str:
-        if column := self.find(key):
+        column = self.find(key)
+        if column:
             return column
         hint = near_miss(key, self._names + self._nested)
         raise DataError(f"{self.data} has no column '{key}' ({option}); {self}{hint}")

@@ -101,7 +101,8 @@ class Dataset:
         prompt, answer = layout.extract(row)
         columns = dict.fromkeys(self.columns) | row
         system = layout.system_prompt(row)
-        if columnar := is_columnar(self._files[entry["file"]]):
+        columnar = is_columnar(self._files[entry["file"]])
+        if columnar:
             prompt = without_padding(prompt, columnar)  # the arguments of earlier tool calls
         arguments, _ = row_arguments(row, layout.arguments, columnar)
         origin = entry_origin(self._files, entry)

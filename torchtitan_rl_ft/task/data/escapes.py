@@ -38,7 +38,8 @@ def check_backslashes(value: Any, column: str) -> None:
 
 
 def _remains(text: str) -> str | None:
-    if match := _CERTAIN.search(text) or _MID_SENTENCE.search(text):
+    match = _CERTAIN.search(text) or _MID_SENTENCE.search(text)
+    if match:
         return match[0]
     if "$" not in text or "\\" in text:  # intact backslashes: the writer escapes them
         return None

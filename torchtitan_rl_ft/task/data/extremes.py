@@ -39,7 +39,8 @@ class Extremes:
             self._shapes.setdefault((bool(system), bool(arguments), roles), row)
         whole = system + text + str(arguments or "")
         _keep(self._texts, (len(whole.encode(errors="replace")), row))
-        if marks := marks_in(text):
+        marks = marks_in(text)
+        if marks:
             _keep(self._images, ((len(marks), sum(m.width * m.height for m in marks)), row))
 
     @staticmethod

@@ -44,7 +44,8 @@ class Questions:
 
     def suspects(self, train: Dataset, rows: np.ndarray) -> np.ndarray:
         """Return the few `rows` that are worth comparing with each evaluation set."""
-        if not len(hashes := self._hashes):
+        hashes = self._hashes
+        if not len(hashes):
             return rows[:0]
         own = np.stack([train.entries[key][rows] for key in ("prompt", "question")])
         return rows[(hashes[np.searchsorted(hashes, own) % len(hashes)] == own).any(0)]
@@ -103,7 +104,8 @@ class HoldOut:
             else:
                 # No row of the data is trained on, even if a limit leaves it out of the set.
                 every = self._untrained(Rows(data, np.arange(len(data))))
-                if left_out := len(data) - len(every):
+                left_out = len(data) - len(every)
+                if left_out:
                     self.warnings.append(
                         f"{data.name}: the evaluation leaves out {left_out:,} of {len(data):,} "
                         "rows, because an earlier stage has trained on them"
@@ -210,7 +212,8 @@ class HoldOut:
             return rows
         rule = self._config.same_question
         for each in asked:
-            if len(suspects := suspects[keeps[suspects]]):
+            suspects = suspects[keeps[suspects]]
+            if len(suspects):
                 keeps[rows_that_ask(train, suspects, *each, rule, whole_rows)] = False
         return np.flatnonzero(keeps)
 

@@ -60,7 +60,8 @@ class ImageChecks:
                 self._found[digest] = stated
             else:
                 self._found[digest] = _check(data)
-        if isinstance(found := self._found[digest], str):
+        found = self._found[digest]
+        if isinstance(found, str):
             raise ValueError(found)
         return found
 

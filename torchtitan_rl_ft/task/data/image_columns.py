@@ -114,7 +114,8 @@ class ImageColumns:
             if value is None or self.is_for_rewards(column):
                 continue
             try:
-                if (marked := self._cell(column, value, row, file)) is not value:
+                marked = self._cell(column, value, row, file)
+                if marked is not value:
                     changes[column] = marked
             except BadRow as e:
                 lift = "" if is_chat(value) else " (data.ignore_columns leaves a column out)"
@@ -159,7 +160,8 @@ class ImageColumns:
         if not self._is_auto:
             items = [item for item in items if item is not None]
         marks = [None if item is None else self._mark(item, file) for item in items]
-        if any(paths := [self._path(item, file) for item in items]):
+        paths = [self._path(item, file) for item in items]
+        if any(paths):
             self._paths[column] = paths
         return marks if isinstance(value, list) else next(iter(marks), None)
 
@@ -248,7 +250,8 @@ class ImageColumns:
         if any(map(_CLIP_NAME.fullmatch, media)):
             raise BadRow(_NO_CLIPS)
         parts = message.get("content")
-        if own := media.get("images") or media.get("image"):  # as Ollama has them
+        own = media.get("images") or media.get("image")
+        if own:  # as Ollama has them
             parts = [
                 *({"image": image} for image in _items(own)),
                 *_items(parts or message.get("value") or []),
@@ -282,7 +285,8 @@ class ImageColumns:
     def _mark(self, item: Any, file: DataFile) -> str:
         for key in filter(item.get, _SIZES) if isinstance(item, dict) else ():
             self.warnings.add(f"an image's own '{key}' {OWN_SIZE_UNUSED}")
-        if not isinstance(source := _source(item), str | bytes):
+        source = _source(item)
+        if not isinstance(source, str | bytes):
             raise BadRow(f"{excerpt(source)} is neither an image nor a path")
         return self._files.add(source, self._folder(file))
 

@@ -83,7 +83,8 @@ class ImageFiles:
                 name = f"{excerpt(path, 300)}: "
                 data = self._read(path)
             _check_size(len(data))
-            if (digest := digest_of(data)) not in self.marks:
+            digest = digest_of(data)
+            if digest not in self.marks:
                 mark = str(Mark(digest, *self._checks.size(digest, data)))
                 self.marks[self._pack.add(data)] = mark
         except ValueError as e:

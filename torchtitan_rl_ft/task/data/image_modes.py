@@ -49,7 +49,8 @@ def _converted(value: Any, feature: Any, folder: Path) -> Any:
 
 def _content(image: dict[str, Any], folder: Path) -> bytes:
     """Empty if the file cannot be read, which the scan reports."""
-    if data := image.get("bytes"):
+    data = image.get("bytes")
+    if data:
         return data.encode() if isinstance(data, str) else data
     with contextlib.suppress(OSError):
         path = path_of(image.get("path") or "", folder)

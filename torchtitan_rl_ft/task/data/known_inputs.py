@@ -34,7 +34,8 @@ class LackingInputs:
         self._found: set[str] = set()
 
     def new_in(self, row: Row, prompt: str | Messages, answer: Any) -> Iterator[str]:
-        if not (watched := {c: value for c, value in row.items() if self._is_watched(c)}):
+        watched = {c: value for c, value in row.items() if self._is_watched(c)}
+        if not watched:
             return
         layout = self._layout
         seen = prompt_text(layout.system_prompt(row), prompt)

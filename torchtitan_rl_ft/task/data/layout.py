@@ -213,7 +213,8 @@ def detect_layout(
         keys = (
             (SKYRL_ANSWER,) * options.whole_rows + ANSWER_COLUMNS + ("a",) * (fold(prompt) == "q")
         )
-        if found := columns.among(keys, *layout.prompt_columns) or columns.among(keys, prompt):
+        found = columns.among(keys, *layout.prompt_columns) or columns.among(keys, prompt)
+        if found:
             answer = choose_answer(columns, found)
     elif options.answer_key != NO_COLUMN:
         answer = _chosen(columns, options.answer_key, "data.answer_key")
@@ -295,7 +296,8 @@ def _prompt_layout(columns: Columns, sample: list[Row], options: ReadOptions) ->
     names = PROMPT_COLUMNS + (CODE_PROMPTS if options.with_tests and not options.whole_rows else ())
     if options.whole_rows:  # an `input` of numbers is for the environment
         names = [n for n in names if n == "prompt" or _has_text(sample, columns.find(n))]
-    if (prompt := columns.first(names, *taken, numbers=False)) or options.whole_rows:
+    prompt = columns.first(names, *taken, numbers=False)
+    if prompt or options.whole_rows:
         return Layout(prompt)
     raise DataError(
         f"{columns.data}: cannot tell which column holds the prompt; {columns}. "

@@ -62,7 +62,8 @@ def locate_all(
     name = " + ".join(part.name for part in parts[:3])
     name += f" + {len(parts) - 3} more" if parts[3:] else ""
     named = Counter(path for part in parts for path in {f.path.resolve() for f in part.files})
-    if again := sorted(path for path, count in named.items() if count > 1):
+    again = sorted(path for path, count in named.items() if count > 1)
+    if again:
         doubt(
             f"{name}: {again[0]} is listed more than once; list it once, or list a copy of the "
             "file to repeat its rows"
@@ -158,7 +159,8 @@ def _is_data(path: Path) -> bool:
 
 
 def _walk(folder: Path, above: frozenset[Path] = frozenset()) -> Iterator[Path]:
-    if (real := folder.resolve()) in above:  # a link to a parent
+    real = folder.resolve()
+    if real in above:  # a link to a parent
         return
     if (folder / "state.json").is_file() and (folder / "dataset_info.json").is_file():
         yield from _saved_files(folder / "state.json")
@@ -180,7 +182,8 @@ def _saved_files(state: Path) -> list[Path]:
 
 
 def _folder(folder: Path, split: SplitChoice, doubt: Doubt) -> Located:
-    if not (found := list(_walk(folder))):
+    found = list(_walk(folder))
+    if not found:
         raise DataError(f"{folder} has no data files ({', '.join(FORMATS)})")
     chosen, paths = _select_split(str(folder), found, folder, split)
     subsets = sorted({p.relative_to(folder).parts[0] for p in paths if p.parent != folder})
@@ -188,7 +191,8 @@ def _folder(folder: Path, split: SplitChoice, doubt: Doubt) -> Located:
         raise DataError(f"{folder} has the subsets {', '.join(subsets)}; set data.subset to one")
     if chosen and not split.name:
         distinct = (p.relative_to(folder) for p in _without_copies(found))
-        if names := sorted(str(p) for p in distinct if not split_of(p, "")):
+        names = sorted(str(p) for p in distinct if not split_of(p, ""))
+        if names:
             listed = ", ".join(names[:5]) + ", ..." * (len(names) > 5)
             doubt(
                 f"{folder} has the split {chosen}, and also {listed}; to read only that split, set "
@@ -197,7 +201,8 @@ def _folder(folder: Path, split: SplitChoice, doubt: Doubt) -> Located:
     paths = _without_copies(paths)
     for problem in _missing_shards(paths):
         doubt(problem)
-    if unread := sorted(str(p.relative_to(folder)) for p in set(found) - set(paths)):
+    unread = sorted(str(p.relative_to(folder)) for p in set(found) - set(paths))
+    if unread:
         logger.info("%s: not reading %d files, such as %s", folder, len(unread), unread[0])
     return Located(f"{folder}[{chosen}]" if chosen else str(folder), _files(paths))
 

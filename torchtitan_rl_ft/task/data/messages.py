@@ -86,7 +86,8 @@ def as_prompt(value: Any, column: str, *, unfinished: bool = False) -> str | Mes
     if isinstance(value, str):
         if not is_chat(value):
             return value
-        if (value := parse_cell(value)) is None:
+        value = parse_cell(value)
+        if value is None:
             raise BadRow(f"'{column}' starts like a list of messages but is not valid JSON")
     if isinstance(value, dict):
         value = value.get("messages", [value])
@@ -142,7 +143,8 @@ def _message(stored: dict[str, Any], where: str, unfinished: bool) -> dict[str, 
     speaker = rest.pop("role", None) or rest.pop("from", None)
     if speaker is None:
         raise BadRow(f"{where} has no role; its fields are {', '.join(stored)}")
-    if (role := _ROLES.get(str(speaker).strip().lower())) is None:
+    role = _ROLES.get(str(speaker).strip().lower())
+    if role is None:
         raise BadRow(f"{where} has the role {excerpt(speaker)}; use system, user or assistant")
     content = rest.pop("content") if "content" in rest else rest.pop("value", "")
     if isinstance(content, list):

@@ -31,7 +31,8 @@ def selected(data: Dataset, rows: np.ndarray, bounds: Sequence[float]) -> tuple[
     """
     (low, high), rates = bounds, _rates(data)[rows]
     known = rates[~np.isnan(rates)]
-    if len(kept := rows[(low <= rates) & (rates <= high)]):
+    kept = rows[(low <= rates) & (rates <= high)]
+    if len(kept):
         return kept, len(rows) - len(known)
     if not len(known):
         raise DataError(f"{data.name}: no training row has a {COLUMN}; rate them, or unset {KEY}")
@@ -59,7 +60,8 @@ def _rates(data: Dataset) -> np.ndarray:
                     "not a number from 0 to 1; correct it, or leave it empty"
                 )
             rates[index] = rate
-    if lacking := sorted(set(np.unique(data.entries["file"]).tolist()) - rated):
+    lacking = sorted(set(np.unique(data.entries["file"]).tolist()) - rated)
+    if lacking:
         raise DataError(
             f"{files[lacking[0]].name} has no column '{COLUMN}'; write it with `torchtitan eval "
             f"--pass-rates DIR`, or unset {KEY}"

@@ -225,7 +225,8 @@ class DatasetSource:
         """
         for index in map(int, rows):
             owner = self.set_of(index)
-            if prompt := owner.try_prompt(owner.data, index - owner.indices.start, 0):
+            prompt = owner.try_prompt(owner.data, index - owner.indices.start, 0)
+            if prompt:
                 yield prompt
 
     def set_of(self, index: int) -> TrainingSet:
@@ -290,7 +291,8 @@ class DatasetSource:
             drawn = sum(each.visits.drawn for each in sets)
             if self._epochs and drawn >= self._epochs * self.training_rows:
                 break
-            if prompt := self.sets[self.shares.next()].next():
+            prompt = self.sets[self.shares.next()].next()
+            if prompt:
                 prompts.append(prompt)
         return prompts
 
@@ -322,7 +324,8 @@ class DatasetSource:
         """Return the position in the data, with the fingerprints by which `load_state_dict`
         recognizes the same data."""
         state: dict[str, Any] = {"images": self._config.images}
-        if commits := {name: c for data in self._datasets for name, c in data.commits.items()}:
+        commits = {name: c for data in self._datasets for name, c in data.commits.items()}
+        if commits:
             state["commits"] = commits
         if self.stage.earlier:
             state["stage"] = msgspec.json.decode(msgspec.json.encode(self.stage))
@@ -343,12 +346,14 @@ class DatasetSource:
         """
         if state == self._begins_after:
             return
-        if not (positions := positions_of(state)):
+        positions = positions_of(state)
+        if not positions:
             key = self._config.source_key
             raise ValueError(
                 f"the run was started with rl.data_source; unset {key}, or start a new run"
             )
-        if (images := state.get("images", self._config.images)) != self._config.images:
+        images = state.get("images", self._config.images)
+        if images != self._config.images:
             raise ValueError(
                 f"the run was started with data.images = {images!r}; restore it, or start a new run"
             )

@@ -113,7 +113,8 @@ def _parts(text: str, columns: Columns) -> Iterator[str | Field]:
     for match in _BRACES.finditer(text):
         before, end = text[end : match.start()], match.end()
         yield before
-        if (escaped := match["escaped"]) is not None:
+        escaped = match["escaped"]
+        if escaped is not None:
             yield from ("{", *_parts(escaped, columns), "}")
         elif inside := match["field"]:
             yield _field(inside.strip(), columns, before.endswith(("^", "_"))) or match[0]
@@ -126,7 +127,8 @@ def _field(inside: str, columns: Columns, in_formula: bool) -> Field | None:
     """None if the braces are text. Raises DataError if they seem to name a column but do not."""
     if '"' in inside:
         return None
-    if column := columns.find(inside):
+    column = columns.find(inside)
+    if column:
         return Field(column)
     name, style, optional = _split(inside)
     if not columns.find(name) and (in_formula or not _NAME.fullmatch(name)):

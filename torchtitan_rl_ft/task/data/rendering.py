@@ -62,7 +62,8 @@ class Renderer:
     def __init__(self, config: DataSection, context: PluginContext) -> None:
         self._config = config
         self._model = context.model_path
-        if found := MARK.search(repr(config)):
+        found = MARK.search(repr(config))
+        if found:
             raise ValueError(f"[data] has the text {found[0]}, but only rows can have images")
         self._refusals = Once()
         self._dropped: dict[tuple[object, ...], list[str]] = {}
@@ -89,7 +90,8 @@ class Renderer:
         Raises ValueError if the model takes only text, or if its template would leave the images
         out.
         """
-        if (vision := vision_of(self._model)) is None:
+        vision = vision_of(self._model)
+        if vision is None:
             found = dict.fromkeys(
                 c for e in data.layouts for c in (*(e.images or ()), *e.reward_images)
             )
@@ -150,7 +152,8 @@ class Renderer:
         messages = self._with_system(raw, system if isinstance(system, str) else "")
         names = {}
         for name in ARGUMENT_COLUMNS:
-            if column := columns.first([name], *columns_of(config.answer_key), *taken):
+            column = columns.first([name], *columns_of(config.answer_key), *taken)
+            if column:
                 names[name] = column
         common = config.chat_template_kwargs
         if not names or not messages:
@@ -182,8 +185,10 @@ class Renderer:
         A prompt that is already a rendered chat is not rendered again. Raises ConfigError if the
         template refuses the row, or if the text would lack one of its messages.
         """
-        if text := self._rendered.text_of(example.prompt):
-            if (system := self._lost_system(example, text)) and self._config.policy.checks_task:
+        text = self._rendered.text_of(example.prompt)
+        if text:
+            system = self._lost_system(example, text)
+            if system and self._config.policy.checks_task:
                 raise ConfigError(
                     f"{example.origin}: the prompt is already a rendered chat, so {system} does "
                     "not apply; remove that, or store the prompt as messages"
@@ -260,7 +265,8 @@ class Renderer:
             for name in arguments
             if not self._has_effect_of(name, arguments, text)
         }
-        if system := self._lost_system(example, text):
+        system = self._lost_system(example, text)
+        if system:
             remedies[system] = "to apply it, store the prompt as messages"
         for what, remedy in remedies.items():
             yield f"the prompt is already a rendered chat, so {what} does not apply; {remedy}"
@@ -278,7 +284,8 @@ class Renderer:
 
     def _problems(self, example: Example) -> Iterator[str]:
         """Yield a warning for each part of one row that the chat template ignores or refuses."""
-        if text := self._rendered.text_of(example.prompt):
+        text = self._rendered.text_of(example.prompt)
+        if text:
             for problem in self._not_applied(example, text):
                 # Mark the problem as reported, so that the method `text` does not log it a second
                 # time.
@@ -352,7 +359,8 @@ class Renderer:
             if frame.count("\0") != len(roles):
                 continue
             pattern = "(.*?)".join(map(re.escape, frame.split("\0")))
-            if found := re.fullmatch(pattern, text, re.S):
+            found = re.fullmatch(pattern, text, re.S)
+            if found:
                 pairs = zip(roles, found.groups(), strict=True)
                 return [{"role": r, "content": c} for r, c in pairs], arguments
         return None

@@ -28,7 +28,8 @@ def write_rows(
     Files whose prompts or answers are in different columns stay apart, so the result may be several
     files, such as `train-00000.jsonl`. Raises DataError, ImageLost, OSError.
     """
-    if lost := next((text for text in data.warnings if MEDIA_LEFT_OUT in text), None):
+    lost = next((text for text in data.warnings if MEDIA_LEFT_OUT in text), None)
+    if lost:
         raise DataError(f"the rows cannot be written whole: {lost}")
     files = []
     examples = ((data[row], row) for row in rows)
@@ -53,7 +54,8 @@ def require_same(data: Dataset, rows: Sequence[int], copy: Dataset) -> None:
             )
         padded = _is_padded(data, row)
         was, now = _task(old, padded), _task(new, padded)
-        if changed := [what for what in was if was[what] != now.get(what)]:
+        changed = [what for what in was if was[what] != now.get(what)]
+        if changed:
             raise DataError(
                 f"{old.origin}: {changed[0]} would differ in the written file; set "
                 "data.prompt_key and data.answer_key, or convert the data to JSON Lines"

@@ -359,7 +359,8 @@ def _problems(scans: list[_Scan]) -> list[str]:
 def _bad_row_report(name: str, scans: list[_Scan], options: ReadOptions) -> list[str]:
     """Warnings about skipped rows. Raises DataError if they must not be skipped."""
     good, bad = sum(each.good for each in scans), sum(each.bad for each in scans)
-    if not (problems := _problems(scans)):
+    problems = _problems(scans)
+    if not problems:
         return []
     if options.skip_bad_rows and good:
         return [*problems, f"{name}: skipped {bad:,} of {bad + good:,} rows"]

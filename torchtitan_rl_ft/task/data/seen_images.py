@@ -55,7 +55,8 @@ def require_seen_images(name: str, layout: Layout, images: ImageColumns, sample:
         "List the columns that are only for rewards in data.ignore_columns, or place the model's "
         'in data.prompt_template, or set data.images = "all"'
     )
-    if missing := _unresolved(layout, images, sample):
+    missing = _unresolved(layout, images, sample)
+    if missing:
         problem += f", because the image files in {quoted(missing)} were not found"
         remedy = (
             "Correct those paths or set data.image_folder; if the model does not need them, add "

@@ -47,7 +47,8 @@ def save(data: Dataset, inputs: Path, earlier: Path | None) -> None:
 
 def holds(inputs: Path, data: Dataset) -> bool:
     """Whether `save` has put the same rows there. Raises OSError, ValueError."""
-    if not (path := _path(inputs, data.request)).exists():
+    path = _path(inputs, data.request)
+    if not path.exists():
         return False
     old, new = read_store(path), data.store
     return (old.key, old.summary) == (new.key, new.summary) and (
@@ -89,7 +90,8 @@ def load(inputs: Path, request: str, rule: ImageRule = ImageRule.AUTO) -> Datase
         name, files, *rest = json.loads(path.with_suffix(".files").read_bytes())
         located = Located(name, [DataFile(Path(file), *more) for file, *more in files], *rest)
         store = read_store(path)
-        if pack := store.summary.pack:
+        pack = store.summary.pack
+        if pack:
             store = store._replace(pack=_pack_path(RunFolder(inputs.parents[1]), pack))
         is_usable = job_inputs() or (store.summary.images is rule and store.has_current_images())
         return Dataset(located, store, request) if is_usable else None

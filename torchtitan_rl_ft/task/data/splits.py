@@ -45,6 +45,7 @@ def split_of(relative: Path, asked: str) -> str:
     for part in reversed(relative.parts):
         if asked and re.search(rf"(?<![A-Za-z]){re.escape(asked)}(?![A-Za-z])", part):
             return asked
-        if splits := [_ALIASES[w] for w in re.findall("[a-z]+", part.lower()) if w in _ALIASES]:
+        splits = [_ALIASES[w] for w in re.findall("[a-z]+", part.lower()) if w in _ALIASES]
+        if splits:
             return splits[-1]
     return ""

@@ -72,7 +72,8 @@ class TokenCounts:
             return self._tokenize(texts)
         request = "token counts", self.tokenizer_key
         self._known = (cache.recall(request, dict[bytes, Count]) or {}) | self._known
-        if new := {key: text for key, text in texts.items() if key not in self._known}:
+        new = {key: text for key, text in texts.items() if key not in self._known}
+        if new:
             self._tokenize(new)
             cache.remember(request, dict(list(self._known.items())[-KEPT_TEXTS:]))
 
@@ -86,7 +87,8 @@ def _batches(texts: Iterable[str]) -> Iterator[list[str]]:
     batch, size = [], 0
     for text in texts:
         batch.append(text)
-        if (size := size + len(text)) >= BATCH_CHARS:
+        size = size + len(text)
+        if size >= BATCH_CHARS:
             yield batch
             batch, size = [], 0
     if batch:

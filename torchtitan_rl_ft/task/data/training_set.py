@@ -90,7 +90,8 @@ class TrainingSet:
         """Visit the next training row. Returns None, or raises, like `try_prompt`."""
         ((epoch, i),) = self.visits.next(1)
         if i not in self._unrenderable:
-            if prompt := self.try_prompt(self.data, int(self.train_rows[i]), epoch):
+            prompt = self.try_prompt(self.data, int(self.train_rows[i]), epoch)
+            if prompt:
                 return prompt
             self._unrenderable.add(i)
         return None

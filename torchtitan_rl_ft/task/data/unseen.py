@@ -53,7 +53,8 @@ def unseen_text(data: Rows, config: DataSection, whole_rows: bool) -> Iterator[s
     inputs = [] if whole_rows else _inputs(unused)
     rivals = [c for c in rivals if not all(_is_transcript(*cell) for cell in unused[c])]
     named = [c for c in unused if c in rivals or c in inputs]
-    if needed := [c for c in named if not all(is_shown(v, seen_text(e)) for v, e in unused[c])]:
+    needed = [c for c in named if not all(is_shown(v, seen_text(e)) for v, e in unused[c])]
+    if needed:
         choose = "choose the prompt with data.prompt_key, or " * any(c in rivals for c in needed)
         yield (
             f"{data.name}: the model would see {quoted(layout.prompt_columns)} but not "
@@ -103,7 +104,8 @@ def unseen_media(
         _is_media(lookup(e.columns, c), c) for e in data.sample for c in ignored
     ):
         for example in data.sample:
-            if found := _PLACEHOLDER.search(seen_text(example)):
+            found = _PLACEHOLDER.search(seen_text(example))
+            if found:
                 yield (
                     f"{example.origin}: the prompt has the placeholder {found[0]}, but the data "
                     "has no images; add them in a column 'image', or set data.images = \"none\" "

@@ -74,7 +74,8 @@ class UsedQuestions(NamedTuple):
         """Those of all the `stages`. Raises DataError, OSError."""
         found = []
         for number, name in enumerate(stages, 1):
-            if (stored := _read(path := file_of(folder, name))) is None:
+            stored = _read(path := file_of(folder, name))
+            if stored is None:
                 raise DataError(
                     f"it is unknown what stage {number} has trained on and held out, because "
                     f"{path} is missing or damaged. Train one more step with that stage's data, "

@@ -36,9 +36,11 @@ def as_chat(body: Json) -> Json:
         chat["tool_choice"] = _CHOICES[choice["type"]]
     chat["parallel_tool_calls"] = not choice.get("disable_parallel_tool_use")
     output = dict(body.get("output_config") or {})
-    if form := output.pop("format", None):
+    form = output.pop("format", None)
+    if form:
         chat["response_format"] = {"type": form["type"], "json_schema": form}
-    if thinking := dict(body.get("thinking") or {}):
+    thinking = dict(body.get("thinking") or {})
+    if thinking:
         switch = {"enable_thinking": thinking.pop("type") != "disabled"}
         chat["chat_template_kwargs"] = switch | (body.get("chat_template_kwargs") or {})
         thinking.pop("display", None)  # a client needs the text to send it back
@@ -132,7 +134,8 @@ def _text(block: Json) -> Json:
 def _blocks(answer: Answer) -> Iterator[Json]:
     reply = answer.message
     text, calls = reply["content"] or "", reply.get("tool_calls") or ()
-    if thought := reply.get("reasoning_content"):
+    thought = reply.get("reasoning_content")
+    if thought:
         # Some clients drop thinking without a signature.
         yield {"type": "thinking", "thinking": thought, "signature": answer.id}
     if text or not calls:

@@ -167,7 +167,8 @@ class _Handler(BaseHTTPRequestHandler):
         models = [{"id": name, **fields} for name in (MODEL, *self.server.asides.groups)]
         pages = {f"/v1/models/{each['id']}": each for each in models}
         pages["/v1/models"] = {"object": "list", "data": models}
-        if page := pages.get(self._route):
+        page = pages.get(self._route)
+        if page:
             self._send(200, json.dumps(page))
         else:
             self._fail(Refusal("unsupported_route", f"there is no {self.path}", 404))
@@ -193,7 +194,8 @@ class _Handler(BaseHTTPRequestHandler):
                 self.server.places.release()
 
     def _answer(self, data: bytes) -> None:
-        if (form := self.server.formats.get(self._route)) is None:
+        form = self.server.formats.get(self._route)
+        if form is None:
             reason = f"use {CHAT}, {RESPONSES} or {MESSAGES}, not {self._route}"
             raise Refusal("unsupported_route", reason, 404)
         try:

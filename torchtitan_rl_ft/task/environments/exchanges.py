@@ -117,7 +117,8 @@ class Exchanges:
                     return None
             _wait_until_idle()
             with self._changed:
-                if waiting := self._wait(self._waiting, 0):
+                waiting = self._wait(self._waiting, 0)
+                if waiting:
                     return first(waiting, mask)
 
     def find(self, digest: str, mask: Mask, timeout_s: float) -> Exchange | None:

@@ -88,7 +88,8 @@ class Gate:
             if len(data) == MAX_HEADER_BYTES:
                 return await _refuse(connection, _TOO_LONG)
             searched = max(0, len(data) - 3)
-            if not (more := await _receive(connection, MAX_HEADER_BYTES - len(data))):
+            more = await _receive(connection, MAX_HEADER_BYTES - len(data))
+            if not more:
                 return None
             data += more
         for key in _KEY.findall(bytes(data[:end]))[:2]:  # a client may send both headers

@@ -288,7 +288,8 @@ def _offered(tools: list[Tool], choice: Any) -> tuple[list[Tool], Any]:
     if isinstance(choice, dict):
         allowed = choice.get("allowed_tools") or {"tools": [choice], "mode": choice}
         names, choice = _by_name(allowed["tools"]), allowed["mode"]
-        if unknown := sorted(names.keys() - known.keys()):
+        unknown = sorted(names.keys() - known.keys())
+        if unknown:
             raise ValueError(f"tool_choice names {unknown[0]!r}, which is not among the tools")
         tools = [known[name] for name in names]
     elif choice not in ("auto", "none", "required"):
@@ -337,7 +338,8 @@ def _arguments(sent: Any) -> Json:
     """An agent that finds calls in the model's text may send anything. Templates need an object."""
     if isinstance(sent, str):
         with contextlib.suppress(ValueError, RecursionError):
-            if isinstance(value := loads(sent), dict):
+            value = loads(sent)
+            if isinstance(value, dict):
                 return value
     return sent if isinstance(sent, dict) else {"arguments": sent}
 
@@ -346,10 +348,12 @@ def _text(content: Any) -> str:
     """Any other value than text is printed, because an agent may have read it from a reply."""
     if content is None or isinstance(content, str):
         return content or ""
-    if not isinstance(parts := content, list):
+    parts = content
+    if not isinstance(parts, list):
         return _dumps(content)
     kinds = [str(part.get("type")) if isinstance(part, dict) else "" for part in parts]
-    if media := [kind for kind in kinds if kind in _MEDIA_PARTS]:
+    media = [kind for kind in kinds if kind in _MEDIA_PARTS]
+    if media:
         raise Refusal("unsupported_content", f"send text, not a part of type {media[0]!r}")
     if parts and not _TEXT_PARTS.keys() & kinds:
         return _dumps(content)
@@ -363,7 +367,8 @@ def _order_results(messages: list[Message]) -> list[Message]:
     """Names the tool results, and returns a list in which they are sorted like their calls."""
     messages = list(messages)
     for start, message in enumerate(messages, 1):
-        if not (calls := message.get("tool_calls")):
+        calls = message.get("tool_calls")
+        if not calls:
             continue
         places = {call.get("id"): place for place, call in enumerate(calls)}
         results = messages[start : start + len(calls)]
@@ -379,7 +384,8 @@ def _without_ids(message: Message) -> Message:
     """A client may invent other ids in each request or replay."""
     message = message.copy()
     message.pop("tool_call_id", None)
-    if calls := message.get("tool_calls"):
+    calls = message.get("tool_calls")
+    if calls:
         message["tool_calls"] = [{"type": "function", "function": c["function"]} for c in calls]
     return message
 

@@ -223,7 +223,8 @@ class Instance:
         """
         pool = self._pool
         answer = None
-        if calls := message.get("tool_calls"):
+        calls = message.get("tool_calls")
+        if calls:
             calls = [{**each, "id": f"{episode}-{turn}-{i}"} for i, each in enumerate(calls)]
             message = {**message, "tool_calls": calls}
         request: dict[str, Any] = {"message": message, "turn": turn, "file": None}
@@ -238,7 +239,8 @@ class Instance:
         if not answer:
             answer = await self._ask("step", job=pool._job, cue=vars(cue or Cue()), **request)
         pool._progress_s = clock.now()
-        if broken := pool.tools.add(answer.pop("calls")):
+        broken = pool.tools.add(answer.pop("calls"))
+        if broken:
             self._failed = True  # a new worker may repair the tool
             raise InstanceLost(replace(broken, error=f"step: {broken.error}"))
         self.turn, self.done = turn, answer["done"]
@@ -318,7 +320,8 @@ class Instance:
         finally:
             # This episode has freed its resources, so wake the episode that has waited longest in
             # `reset` because the environment was busy.
-            if waiting := [freed for freed in pool._waiting.values() if not freed.is_set()]:
+            waiting = [freed for freed in pool._waiting.values() if not freed.is_set()]
+            if waiting:
                 waiting[0].set()
             pool._free.release()
             if self in pool._holders:

@@ -153,7 +153,8 @@ class Template:
         self._running = self._running or await self._start()
         ours, theirs = socket.socketpair()
         with ours, theirs:
-            if dead := next((worker for worker in self._children if worker.ended), None):
+            dead = next((worker for worker in self._children if worker.ended), None)
+            if dead:
                 self._children.remove(dead)
             server.send(self._running[1], kind, [theirs.fileno()], dead.id.pid if dead else 0)
             return await Channel.open(ours, self._warn)
@@ -191,7 +192,8 @@ def _interpreter(python: str) -> tuple[str, dict[str, str]]:
     }
     if not python:
         return sys.executable, env
-    if (found := shutil.which(os.path.expanduser(python))) is None:
+    found = shutil.which(os.path.expanduser(python))
+    if found is None:
         raise ConfigError(f"environment.python = {python!r} is not a program: name an interpreter")
     found, ours = os.path.abspath(found), set(map(os.path.realpath, site.getsitepackages()))
     path = env.get("PYTHONPATH", "").split(os.pathsep)

@@ -28,7 +28,8 @@ class Responses:
         """Raises like `Request.parse`."""
         chat = {name: value for name, value in body.items() if name not in _TRANSLATED}
         chat["messages"] = _messages(self._input(body))
-        if instructions := body.get("instructions"):
+        instructions = body.get("instructions")
+        if instructions:
             chat["messages"].insert(0, {"role": "system", "content": instructions})
         chat["tools"] = [_tool(each) for each in body.get("tools") or ()]
         choice = body.get("tool_choice")
@@ -38,7 +39,8 @@ class Responses:
         elif isinstance(choice, dict):
             chat["tool_choice"] = _tool(choice)
         text = dict(body.get("text") or {})
-        if form := text.pop("format", None):
+        form = text.pop("format", None)
+        if form:
             chat["response_format"] = {"type": form["type"], "json_schema": form}
         chat["logprobs"] = "message.output_text.logprobs" in (body.get("include") or ())
         return text | chat
@@ -134,7 +136,8 @@ def _messages(items: list[Json]) -> list[Message]:
 
 def _output(answer: Answer) -> Iterator[Json]:
     text, calls, name = answer.message["content"] or "", answer.calls(), answer.id
-    if thought := answer.message.get("reasoning_content"):
+    thought = answer.message.get("reasoning_content")
+    if thought:
         part: Json = {"type": "reasoning_text", "text": thought}
         yield {"type": "reasoning", "id": f"rs_{name}", "summary": [], "content": [part]}
     if text or not calls:

@@ -25,7 +25,8 @@ class BadResult(Exception):
 
 def of_reset(result: Any) -> dict[str, Any]:
     messages, tools = _parts(result, "messages", "tools")
-    if not (prompt := _messages(messages)):
+    prompt = _messages(messages)
+    if not prompt:
         raise BadResult("a prompt from the data or from reset()", messages)
     tools = _plain(tools or [])
     if not isinstance(tools, list) or not all(map(_is_tool, tools)):

@@ -51,7 +51,8 @@ def _describe(tool: Any) -> dict[str, Any]:
     if not hasattr(function, "__name__"):  # an instance
         function = function.__call__
         doc = inspect.cleandoc(function.__doc__ or "") or doc
-    if not (doc := (doc or "").strip()):
+    doc = (doc or "").strip()
+    if not doc:
         raise ValueError("give it a docstring")
     _, *entries = re.split(r"(?:^|\n)\s*(\w+):", _section(doc, "Args", "Returns:|Raises:") or "")
     described = dict(zip(entries[::2], entries[1::2], strict=True))
@@ -77,7 +78,8 @@ def _describe(tool: Any) -> dict[str, Any]:
         schema["parameters"]["required"] = required
     if "return" in hints:
         schema["return"] = _of_hint(hints["return"])
-        if (returns := _section(doc, "Returns", "Raises:")) is not None:
+        returns = _section(doc, "Returns", "Raises:")
+        if returns is not None:
             schema["return"]["description"] = returns
     return schema
 
@@ -89,7 +91,8 @@ def _section(doc: str, title: str, following: str) -> str | None:
 
 def _of_description(text: str) -> dict[str, Any]:
     text = re.sub(r"\s*\n\s*", " ", text.strip())
-    if not (found := re.search(r"\(choices:(.*)\)$", text, re.IGNORECASE)):
+    found = re.search(r"\(choices:(.*)\)$", text, re.IGNORECASE)
+    if not found:
         return {"description": text}
     try:
         choices = [c.strip() if isinstance(c, str) else c for c in json.loads(found[1])]

@@ -47,7 +47,8 @@ def call(host: EnvironmentHost, request: dict[str, Any]) -> dict[str, Any]:
     if misplaced.is_set():
         misplaced.clear()
         answer = {"error": MISPLACED, "blameless": True}
-    if warnings := [unsent_warnings.popleft() for _ in range(len(unsent_warnings))]:
+    warnings = [unsent_warnings.popleft() for _ in range(len(unsent_warnings))]
+    if warnings:
         return {**answer, "warnings": warnings}
     return answer
 
@@ -92,7 +93,8 @@ def serve(host: EnvironmentHost, channel: socket.socket) -> None:
 
     def answer_all() -> None:
         pool.serve({"pid": os.getpid()}, answer, limited, until=lambda: host.agent is not None)
-        if agent := host.agent:
+        agent = host.agent
+        if agent:
             asyncio.set_event_loop(None)  # ours now runs in the other thread
             ending.on_interrupted = agent.end_requests
             agent.thread.lend(lambda: pool.serve(None, answer, limited))

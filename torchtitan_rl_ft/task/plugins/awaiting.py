@@ -98,7 +98,8 @@ def settle() -> None:
     loop = event_loop()
     while not loop.is_running():
         cancelled = [t for t in asyncio.all_tasks(loop) if getattr(t, "cancelling", int)()]
-        if not (left := [*calls_in(loop), *cancelled]):
+        left = [*calls_in(loop), *cancelled]
+        if not left:
             return
         loop.run_until_complete(asyncio.wait(left))
 

@@ -112,7 +112,8 @@ class _Imports:
         from_disk, for_child = machinery.SourceFileLoader.get_code, spawn.get_preparation_data
 
         def get_code(loader: machinery.SourceFileLoader, fullname: str) -> CodeType | None:
-            if (source := self.source_for(loader, fullname)) is None:
+            source = self.source_for(loader, fullname)
+            if source is None:
                 return from_disk(loader, fullname)
             code = loader.source_to_code(source, loader.path)
             lines = io.StringIO(util.decode_source(source)).readlines()

@@ -36,12 +36,14 @@ def find(key: str, spec: str, also: tuple[type, ...] = ()) -> Any:
     parsed, where = PluginSpec.parse(spec), f"{key} = {spec!r}"
     if not parsed.valid:
         raise ConfigError(f"{where} must be written {FORMS}")
-    if remedy := DELETED_PLUGINS.get(f"{parsed.location}:{parsed.name}"):
+    remedy = DELETED_PLUGINS.get(f"{parsed.location}:{parsed.name}")
+    if remedy:
         raise ConfigError(f"{where} no longer exists: {remedy}")
     if parsed.is_object:
         _prepare_imports()
         return objects.find(where, parsed.name)
-    if copy := objects.copy_name(parsed.location, parsed.name):
+    copy = objects.copy_name(parsed.location, parsed.name)
+    if copy:
         _prepare_imports()
         return objects.find(where, copy)
     module = import_module(where, parsed.location)
@@ -133,7 +135,8 @@ def _prepare_imports() -> None:
 def import_module(where: str, location: str) -> ModuleType:
     """Import a module or a Python file. `where` is for messages. Raises ConfigError."""
     _prepare_imports()
-    if module := objects.scripts_module(location):
+    module = objects.scripts_module(location)
+    if module:
         return module
     try:
         if not location.endswith(".py"):

@@ -27,7 +27,8 @@ def files_near(files: Iterable[str], is_users: Callable[[str, str], bool]) -> li
     seen = set(map(os.path.realpath, given))
     for folder in itertools.islice(folders, MAX_FOLDERS):  # the list grows
         if folder not in given:
-            if (real := os.path.realpath(folder)) in seen:
+            real = os.path.realpath(folder)
+            if real in seen:
                 continue
             seen.add(real)
         with contextlib.suppress(OSError):

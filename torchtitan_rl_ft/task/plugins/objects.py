@@ -83,7 +83,8 @@ def digest_of_settings(values: dict[str, str] | None) -> str:
 
 def keep(inputs: Path) -> None:
     """Copy the objects, if there are any, into the `inputs` of a new job. Raises OSError."""
-    if folder := _folder():
+    folder = _folder()
+    if folder:
         (inputs / FOLDER).mkdir()
         for file in filter(Path.is_file, folder.iterdir()):  # not the fork server's socket
             # copytree would set attributes, which some mounts refuse.
@@ -95,7 +96,8 @@ def keep(inputs: Path) -> None:
 
 def follow_move(source: str, target: str) -> None:
     """The script's files are now in the folder `target`. Raises OSError."""
-    if folder := os.getenv(SCRIPT_ENV):
+    folder = os.getenv(SCRIPT_ENV)
+    if folder:
         old, new = (json.dumps(each)[1:-1] for each in (source, target))
         Path(folder, INDEX).write_text(Path(folder, INDEX).read_text().replace(old, new))
 
@@ -112,7 +114,8 @@ def import_folders() -> list[str]:
 
 def find(where: str, name: str) -> Any:
     """`where` is for messages. Raises ConfigError."""
-    if (script := _script()) and name in script.passed:
+    script = _script()
+    if script and name in script.passed:
         return script.passed[name]
     if name not in (files := index().get("files", ())):
         raise ConfigError(f"{where}: {MISSING}")
@@ -127,7 +130,8 @@ def copy_name(location: str, name: str) -> str:
 
 def scripts_module(location: str) -> ModuleType | None:
     """In the script or its fork, the module of a plug-in, if the script has imported it."""
-    name = script.modules.get(location) if (script := _script()) else None
+    script = _script()
+    name = script.modules.get(location) if script else None
     return sys.modules[name] if name else None
 
 
@@ -143,9 +147,8 @@ def _read(where: str, name: str) -> dict[Any, Any]:
 
 
 def _require_scripts_python(where: str) -> None:
-    if (python := index()["python"]) != sys.implementation.cache_tag or not util.find_spec(
-        "cloudpickle"
-    ):
+    python = index()["python"]
+    if python != sys.implementation.cache_tag or not util.find_spec("cloudpickle"):
         raise ConfigError(
             f"{where} needs cloudpickle and the script's Python version, {python}. To use "
             f"{sys.executable} as it is, move your code to a file and name it as file.py:name"
@@ -173,7 +176,8 @@ def _folder() -> Path | None:
 
 def index() -> dict[str, Any]:
     """Empty if it is missing or damaged, or if its objects were stored to outlive their script."""
-    return found if "values" in (found := index_in(_folder())) else {}
+    found = index_in(_folder())
+    return found if "values" in found else {}
 
 
 def index_in(folder: Path | None) -> dict[str, Any]:

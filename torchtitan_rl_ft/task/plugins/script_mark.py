@@ -28,7 +28,8 @@ def write(run: RunFolder, plugins: Iterable[PluginSpec]) -> None:
     """Call this for each job. Raises OSError."""
     if not os.getenv(objects.SCRIPT_ENV):
         return
-    if names := _names(plugins):
+    names = _names(plugins)
+    if names:
         note = {"plugins": sorted(names), "aliases": aliases(run)}
         write_atomic(run.path / FILE, json.dumps(note).encode())
     else:
@@ -38,7 +39,8 @@ def write(run: RunFolder, plugins: Iterable[PluginSpec]) -> None:
 def aliases(run: RunFolder) -> dict[str, str]:
     """By a digest of this process's script, the one that the run's records have instead. Raises
     OSError."""
-    if "aliases" in (note := _read(run) or {}):
+    note = _read(run) or {}
+    if "aliases" in note:
         return note["aliases"]
     if not _is_of_bytecode(run, note):
         return {}
@@ -63,7 +65,8 @@ def problem(run: RunFolder, plugins: Iterable[PluginSpec]) -> str:
     if os.getenv(objects.SCRIPT_ENV) or (note := _read(run)) is None:
         return ""
     names = _names(plugins)
-    if not (needed := sorted(names.intersection(note.get("plugins", names)))):
+    needed = sorted(names.intersection(note.get("plugins", names)))
+    if not needed:
         return ""
     has_objects = any(PluginSpec.parse(name).is_object for name in needed)
     instead = f". To use your files as they are instead, delete {run.path / FILE}"
@@ -76,7 +79,8 @@ def problem(run: RunFolder, plugins: Iterable[PluginSpec]) -> str:
 
 def _read(run: RunFolder) -> dict[str, Any] | None:
     """Empty if the note is damaged, and None if there is none."""
-    if (text := read_if_exists(run.path / FILE)) is None:
+    text = read_if_exists(run.path / FILE)
+    if text is None:
         return None
     with contextlib.suppress(ValueError, TypeError):
         return dict(json.loads(text))

@@ -128,7 +128,8 @@ class Sources:
                 self.stubs[key] = objects.source_of(spec.name).decode()
             if self.values is None:
                 self.values = objects.index().get("values", {})
-            if digest := objects.digest_of_settings(self.values.get(key)):
+            digest = objects.digest_of_settings(self.values.get(key))
+            if digest:
                 self.settings[key] = digest
         return key
 

@@ -43,7 +43,8 @@ def finished_text(prompt: Prompt, response: Response) -> str:
     text = after_thinking(response.open_thought + response.text, prompt.text)
     if response.finish_reason != "length":
         return text
-    if (marked := marked_answer(text)) is None:
+    marked = marked_answer(text)
+    if marked is None:
         return text if text == response.text and same_text(plain(prompt.answer), text) else ""
     is_complete = text.endswith("\n") or marked == marked_answer(f"{text}0")  # unlike "#### 1"
     return text if is_complete else ""
@@ -69,7 +70,8 @@ def final_answer(text: str) -> str:
     """The marked answer, or else the whole text, without surrounding white space. A number has one
     spelling: 2250 for 2,250 and 2250.0, and 1e9 for 1E+09."""
     text = unicodedata.normalize("NFC", marked_answer(text) or text).strip()
-    if number := _NUMBER.fullmatch(text):
+    number = _NUMBER.fullmatch(text)
+    if number:
         whole, fraction, exponent = number.groups("")
         return whole.replace(",", "") + fraction + (exponent and f"e{int(exponent)}")
     return text
@@ -78,7 +80,8 @@ def final_answer(text: str) -> str:
 def marked_answer(text: str) -> str | None:
     """The content of the last complete `\\boxed{}`, or else what follows `####` on the last line.
     The last `<answer>` element overrides those before it."""
-    if tags := list(_TAGGED.finditer(text)):
+    tags = list(_TAGGED.finditer(text))
+    if tags:
         inside, after = tags[-1].group(2), text[tags[-1].end() :]
         return marked_answer(after) or marked_answer(inside) or inside
     end = len(text)

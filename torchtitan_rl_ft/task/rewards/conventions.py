@@ -98,7 +98,8 @@ def convention_of(function: Function, spec: str, *, got_context: bool) -> Conven
         raise ConfigError(f"{where}: its instances cannot be called")
     if is_for_swift(function, spec):
         return SWIFT
-    if stated := _stated(spec):
+    stated = _stated(spec)
+    if stated:
         if stated == "easyr1":
             return _easyr1_of(function)
         return {"native": NATIVE, "verl": VERL, "trl": TRL, "slime": SLIME}[stated]

@@ -45,7 +45,8 @@ class RewardImages:
             columns[name] = self._filled(value, prompt, native, prompt.image_paths.get(name))
         if native:
             return prompt
-        if isinstance(raw := prompt.raw, list):
+        raw = prompt.raw
+        if isinstance(raw, list):
             raw = [m | {"content": list(map(self._part, split(m["content"])))} for m in raw]
         return replace(prompt, columns=self._sizes(prompt) | columns, raw=raw)
 

@@ -34,7 +34,8 @@ class LazyImage(Image.Image):
 
     @override
     def load(self) -> Any:
-        if unread := self._unread:
+        unread = self._unread
+        if unread:
             image = unread.read().copy()  # other responses get the same one
             self.im, self.palette, self.info = image.im, image.palette, image.info
             self._unread = None

@@ -21,7 +21,8 @@ def same_literal(reference: str, given: str) -> bool | None:
     """Whether `given` has the words, time or date of `reference`. None: compare them by value."""
     reference = _plain(stated_answer(reference) or reference)
     gold, given = reference.casefold(), _plain(stated_answer(given) or given).casefold()
-    if time := _TIME.fullmatch(gold):
+    time = _TIME.fullmatch(gold)
+    if time:
         return any(_same_time(time.groups(""), last) for last in _final(_TIME, given))
     if _DATE.fullmatch(gold):
         return any(_numbers(gold) == _numbers(last) for last in _final(_DATE, given))

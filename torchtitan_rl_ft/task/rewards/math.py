@@ -63,7 +63,8 @@ def score(answer: Any, response: str) -> float | None:
 
 def _judge(reference: str, given: str, boxed: bool) -> bool | None:
     reference = (marked_answer(reference) or reference).strip()
-    if (same := same_literal(reference, given)) is not None:
+    same = same_literal(reference, given)
+    if same is not None:
         return same
     gold = (_SENTENCE.match(reference) and _in_prose(reference)) or _expression(reference)
     if not gold:

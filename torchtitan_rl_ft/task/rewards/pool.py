@@ -214,7 +214,8 @@ class WorkerPool:
                 self._changed.clear()
                 for worker in [w for w in self._idle if w.ended and not self._calls[w]]:
                     await self._remove(worker)
-                if roomy := [w for w in reversed(self._idle) if self._has_room(w, call)]:
+                roomy = [w for w in reversed(self._idle) if self._has_room(w, call)]
+                if roomy:
                     self._idle.remove(worker := min(roomy, key=lambda w: len(self._calls[w])))
                     return worker
                 if len(self._calls) + self._spawning < self._size:

@@ -81,7 +81,8 @@ class _Server:
             asked = msgspec.json.decode(await reader.readline(), type=_Asked)
         except (OSError, ValueError):  # the worker has died
             return
-        if not (calls := [self.calls[key] for key in asked.keys if key in self.calls]):
+        calls = [self.calls[key] for key in asked.keys if key in self.calls]
+        if not calls:
             return
         if len(asked.keys) > 1:
             reply = await self._reply(asked, calls)
@@ -181,7 +182,8 @@ async def with_judges(attempt: Callable[[Ticket | None], Awaitable[T]]) -> T:
     Code with a timeout of its own may give up on a judge, and return 0. It is then called again
     once the replies are there. Raises what `attempt` or the `Answer` raises.
     """
-    if (server := _server.get()) is None:
+    server = _server.get()
+    if server is None:
         return await attempt(None)
     with contextlib.closing(Line(server, server.answer)) as line, line.in_use():
         ticket, call, repeats = line.ticket, line._call, 0

@@ -131,7 +131,8 @@ class WeightedRewards:
         Raises:
             CallsKeepFailing: The wait for failed calls has reached its limit.
         """
-        if (own := self.of(prompt)) is not self:
+        own = self.of(prompt)
+        if own is not self:
             return await own.judge(
                 prompt, responses, given, held_out=held_out, retries=retries, positions=positions
             )

@@ -137,7 +137,8 @@ class RewardWorker:
     def close(self) -> None:
         """Call the reward's own `close()`, if it has one."""
         for function in self._by_limit.values() or [self.function]:
-            if callable(close := getattr(function, "close", None)):
+            close = getattr(function, "close", None)
+            if callable(close):
                 awaited(close())
 
 

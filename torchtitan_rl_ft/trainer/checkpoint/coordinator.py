@@ -46,7 +46,8 @@ class LedgerCoordinator:
 
     def claim(self) -> bool:
         """Whether this group is the one that saves the current version."""
-        if granted := self.ledger.claim_duty(SAVE):
+        granted = self.ledger.claim_duty(SAVE)
+        if granted:
             self.policy_version = self.ledger.policy_version()
         return granted
 

@@ -73,7 +73,8 @@ class WriteLock:
             self.created = checkpoint
         with contextlib.ExitStack() as stack:
             file = stack.enter_context(open(checkpoint / LOCK_FILE, "a"))
-            if (locked := files.lock_if_supported(file)) or (locked is None and self.created):
+            locked = files.lock_if_supported(file)
+            if locked or (locked is None and self.created):
                 self._file, self._checkpoint = file, checkpoint
                 stack.pop_all()
         return self._file is not None

@@ -56,7 +56,8 @@ class Buffer:
             return
         with pulse.waiting():  # one call maps all pages, and one pins them
             memory, offset = self._map(size_of(like)), 0
-            if on_gpu := [t for t in like.values() if t.is_cuda]:
+            on_gpu = [t for t in like.values() if t.is_cuda]
+            if on_gpu:
                 self._pin(memory, on_gpu[0].device)
         for name, t in like.items():
             flat = torch.empty(0, dtype=t.dtype, device="cpu")
@@ -79,7 +80,8 @@ class Buffer:
         self.tensors = {}
         if self.file is not None:
             start = self._start + LABEL_BYTES
-            if (nbytes := min(nbytes, os.fstat(self.file).st_size - start)) > 0:
+            nbytes = min(nbytes, os.fstat(self.file).st_size - start)
+            if nbytes > 0:
                 with contextlib.suppress(OSError), mmap.mmap(self.file, nbytes, offset=start) as m:
                     free_pages(m)
 

@@ -84,7 +84,8 @@ class _LockCoordinator(LedgerCoordinator):
             return False
         if locked:
             return True
-        if (seen := self._look()) != self._seen:
+        seen = self._look()
+        if seen != self._seen:
             self._seen = seen
             self._deadline.restart()
         elif self._deadline.expired():

@@ -293,7 +293,8 @@ class RLCheckpointManager(CheckpointManager):
         ranks = len(self._link.gather(None))
         mine = names[self._link.rank :: ranks]
         found = self._link.gather(damage(path, {name: marker.files[name] for name in mine}))
-        if problems := [problem for problem in found if problem]:
+        problems = [problem for problem in found if problem]
+        if problems:
             raise CheckpointDamaged(problems[0])
 
     @override
@@ -539,7 +540,8 @@ class RLCheckpointManager(CheckpointManager):
             metadata = patiently(path, Reader(path).read_metadata)
             # A file that was removed before it was hashed would be missing from the marker too.
             written = {info.relative_path for info in (metadata.storage_data or {}).values()}
-            if gone := sorted(written - files.keys()):
+            gone = sorted(written - files.keys())
+            if gone:
                 return [f"{path / gone[0]} was removed while it was saved"]
             parts = sorted(_parts(metadata.state_dict_metadata, self.states))
             write_marker(path, dataclasses.replace(marker, parts=parts, files=files))

@@ -94,7 +94,8 @@ class MemorySnapshots:
             return self.erase("the group was not alone")
         ledger.phases.enter("memory_snapshot")
         with long_work(self._link):
-            if problem := self._first(self._write()):
+            problem = self._first(self._write())
+            if problem:
                 self._turn_off(problem)
                 self._keep(uses.required)
 
@@ -118,7 +119,8 @@ class MemorySnapshots:
             if version.step < fallback_step:
                 why = why or "the checkpoint is newer"
             why = why or self._first("" if version in own else "it is torn or lost")
-            if not (why := why or self._first(self._flaw(*own[version]))):
+            why = why or self._first(self._flaw(*own[version]))
+            if not why:
                 self._load(*own[version])
                 self.unsaved = version.step > fallback_step
                 self._report("restored", version.step, reasons, started_s)
@@ -134,11 +136,13 @@ class MemorySnapshots:
     def _open(self) -> int | None:
         file, problem = None, ""
         try:
-            if (file := open_held_memory()) is not None:  # None in a role that was started by hand
+            file = open_held_memory()
+            if file is not None:  # None in a role that was started by hand
                 weakref.finalize(self._copy, os.close, file)
         except OSError as e:
             problem = str(e)
-        if problem := self._first(problem):
+        problem = self._first(problem)
+        if problem:
             self._turn_off(problem)
         return file if self._link.all_agree(file is not None) else None
 
@@ -181,7 +185,8 @@ class MemorySnapshots:
         self._copy.changed()
         parts = {name: part.state_dict() for name, part in self._parts.items()}
         try:
-            if (buffer := self._copy.take()).problem:
+            buffer = self._copy.take()
+            if buffer.problem:
                 return buffer.problem
             checksums.update(zip(unknown, hashes(unknown), strict=True))
             label = _Label(self._ledger.state.version, _layout(buffer.tensors), checksums, parts)

@@ -112,7 +112,8 @@ class Saver:
                 self._save_for_successor()
         except Exception:  # it must not hide the cause
             logger.exception("step %d was not saved", self._step)
-        if errors := [e for e in errors if e is not None]:
+        errors = [e for e in errors if e is not None]
+        if errors:
             raise max(errors, key=lambda e: isinstance(e, ImageLost) or e.adapted) from None
 
     def _save_for_successor(self) -> None:

@@ -134,7 +134,8 @@ class EngineGaps:
         self._cell_of = np.full(len(spans), CELLS)
         for i, span in enumerate(spans):
             key = (span.source, span.version)
-            if cells := self._cells.get(key):
+            cells = self._cells.get(key)
+            if cells:
                 self._cell_of[i] = cells[group_numbers[key][span.group_id] % each]
 
     def forget(self) -> None:

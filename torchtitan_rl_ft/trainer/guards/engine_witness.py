@@ -52,7 +52,8 @@ class EngineWitness:
 
         def report() -> bool:
             gaps = self.gaps
-            if objects := bool(gaps.suspects or gaps.excess):
+            objects = bool(gaps.suspects or gaps.excess)
+            if objects:
                 self._client.object_to(batch.batch_id, gaps.specimens(batch), gaps.excess)
             return objects
 

@@ -273,7 +273,8 @@ def right_result(votes: Mapping[int, Fingerprint], limit: float) -> Fingerprint 
     # gradient.
     if smallest.norm:
         votes = {g: vote for g, vote in votes.items() if vote.norm < FAR_RATIO * limit}
-    if majority := _majority(votes):
+    majority = _majority(votes)
+    if majority:
         return majority
     if next_norm >= max(limit, CLEAR_RATIO * smallest.norm):
         return smallest

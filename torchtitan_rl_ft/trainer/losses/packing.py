@@ -102,7 +102,8 @@ def pack(
         predictors.append(path[answer])
         targets.append(start + 1 + answer)
     tokens_A, rope_3S = np.concatenate(targets), None
-    if images := find_images(inputs):
+    images = find_images(inputs)
+    if images:
         parts = [rope_positions(tokens[offsets[i] : offsets[i + 1]])[:, n:-1] for i, n in branches]
         rope_3S = torch.from_numpy(np.pad(np.hstack(parts), ((0, 0), (0, length - used))))
     return MicroBatch(

@@ -86,7 +86,8 @@ def _break(groups: list[Any]) -> None:
     backends = [g._get_backend(d) for g in groups if g.size() > 1 for d in g._device_types]
     for gloo in {b for b in backends if isinstance(b, dist.ProcessGroupGloo)}:
         _disconnect(gloo)
-    if nccl := [group for group in groups if "nccl" in dist.get_backend(group)]:
+    nccl = [group for group in groups if "nccl" in dist.get_backend(group)]
+    if nccl:
         # As in PyTorch's `_abort_process_group`, which would drop the store too.
         torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
         with dist.distributed_c10d._coalescing_manager(nccl[0], torch.device("cuda")):

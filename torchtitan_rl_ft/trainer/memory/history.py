@@ -112,7 +112,8 @@ class History(Savings):
 
     def failed(self, step: int, now_s: float, lost_s: float, *, restarts: bool) -> History:
         """After a failure that has cost `lost_s` of passes. It ends a try."""
-        if (old := self.shortage) is None:
+        old = self.shortage
+        if old is None:
             shortage = Shortage(step, now_s, now_s, lost_s, ends_try=self.before is not None)
             returns = self.returns + (self.before is None) if self.recent else 0
         else:
@@ -148,14 +149,16 @@ class History(Savings):
 
     def interrupted(self) -> History:
         """After the end of its job. A failed try still holds the next one back."""
-        if (shortage := self.shortage) is None:
+        shortage = self.shortage
+        if shortage is None:
             return self
         held_s = hold_s(shortage.cost_s, self.failed_tries) if shortage.ends_try else 0.0
         return replace(self, shortage=None, hold_s=max(self.hold_s, held_s))
 
     def committed(self, step: int, now_s: float, passed_s: float, groups: int) -> History:
         """After a step of `passed_s`. `groups` lack memory, and each one's tries delay them all."""
-        if (shortage := self.shortage) is None:
+        shortage = self.shortage
+        if shortage is None:
             new = replace(self, clean_s=self.clean_s + passed_s, clean_steps=self.clean_steps + 1)
             if new.recent or new.clean_steps < CLEAN_STEPS:
                 return new

@@ -138,7 +138,8 @@ class MemorySaver:
         if history.savings != Savings() and link.is_leader:
             cause = f"trainers use {history.savings}, {why}; {self._how_it_ends()}"
             advice.warn(self._job, cause, shared=True)
-        if (shortage := history.shortage) is not None:
+        shortage = history.shortage
+        if shortage is not None:
             with contextlib.suppress(preemption.Preempted):  # the loop will notice it
                 _wait(link.broadcast(min(shortage.next_try_s - time.time(), LONGEST_WAIT_S)))
         self._committed_s, self._passes_began_s = clock.now(), None
@@ -210,7 +211,8 @@ class MemorySaver:
                 others = self._others() if history.shortage else []
                 groups = 1 + sum(not other.quiet for other in others)
                 history = history.committed(self._step, time.time(), passed_s, groups)
-            if grows := bool(history.micro_batch_tokens and history.may_try and self._may_retry):
+            grows = bool(history.micro_batch_tokens and history.may_try and self._may_retry)
+            if grows:
                 tokens = 2 * history.micro_batch_tokens
                 tokens *= tokens < batcher.full_samples * batcher.seq_len
                 history = history.trying(Savings(tokens, history.full_checkpointing))
@@ -259,7 +261,8 @@ class MemorySaver:
                 remedy = f"run the job again, and it will set {OFFLOAD} = true"
             remedy += "; or lower data.max_image_pixels in a new run" * bool(micro_batch.images)
             return PassTooLarge(f"{what} and full activation checkpointing: {remedy}")
-        if rebuilds := history.full_checkpointing and not self._checkpoints:
+        rebuilds = history.full_checkpointing and not self._checkpoints
+        if rebuilds:
             history = history.failed(self._step + 1, time.time(), 0.0, restarts=True)
         self._store(history)
         return PassTooLarge(f"{what}: {change}", adapted=True, can_repeat=alone and not rebuilds)
@@ -315,7 +318,8 @@ def _current(records: list[History]) -> dict[str, History]:
 
 
 def _job_id() -> str:
-    return owner.attempt if (owner := Owner.from_environment()) else ""
+    owner = Owner.from_environment()
+    return owner.attempt if owner else ""
 
 
 def _waiting(seconds: float) -> str:
@@ -323,7 +327,8 @@ def _waiting(seconds: float) -> str:
 
 
 def _growing(history: History) -> str:
-    if tokens := history.micro_batch_tokens:
+    tokens = history.micro_batch_tokens
+    if tokens:
         return f"memory may be back: doubling the micro-batch to at most {tokens} tokens"
     stays = "; full activation checkpointing stays until this group's next start"
     return "micro-batches have their configured size again" + stays * history.full_checkpointing

@@ -60,7 +60,8 @@ def role_client(run: RunFolder, role: str, *, fail_with_job: bool = False) -> Ro
                 if role == "serving":
                     preemption.raise_if_noticed()
         except (JobFailed, preemption.Preempted):
-            if (address := run.role(role)) is None or not address.alive():
+            address = run.role(role)
+            if address is None or not address.alive():
                 raise
         return _url_from_environment(role) or run.role_url(role)
 

@@ -46,7 +46,8 @@ def begin(folder: Path) -> PhaseFile:
 
 def begin_early() -> None:
     """Start the heartbeat before the slow imports, if the environment names the run."""
-    if run := os.environ.get(RUN_ENV):
+    run = os.environ.get(RUN_ENV)
+    if run:
         begin(RunFolder(run).phases)
 
 
@@ -75,7 +76,8 @@ class Heartbeat(threading.Thread):
             self.file.beat()
             if pause.cause():
                 self.file.progress()
-            if (limits := self.limits) is not None:
+            limits = self.limits
+            if limits is not None:
                 self._enforce(limits)
 
     def _enforce(self, limits: PhaseLimits) -> None:

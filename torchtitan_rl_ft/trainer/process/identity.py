@@ -66,7 +66,8 @@ def event_log(path: Path, replica_id: int) -> EventLog:
         attempt=start_count(),
     )
     settings = Resolved.read(path).sections.otel
-    if (exporter := export_events(events, settings, run.secret())) is not None:
+    exporter = export_events(events, settings, run.secret())
+    if exporter is not None:
         forward_torchft(exporter)
     return events
 
@@ -75,7 +76,8 @@ def register_with_serving(serving: RoleClient, member: Member) -> None:
     """Tell serving, in the background, which job owns this process. Serving kills the process if
     that job dies and leaves it behind. Does nothing in a process that no job started, nor on a node
     of a cluster, where the process ends with its place."""
-    if (owner := Owner.from_environment()) is None or member.epoch:
+    owner = Owner.from_environment()
+    if owner is None or member.epoch:
         return
     name = rank_name(member.replica_id)
     trainer = Trainer(member.pid, member.start_time, member.host, owner.attempt, name)

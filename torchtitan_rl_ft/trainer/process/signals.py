@@ -83,7 +83,8 @@ class SignalWatch:
 
     def _run(self) -> None:
         while not _received:
-            if arrived := self._signals.intersection(os.read(self._read_fd, 64)):
+            arrived = self._signals.intersection(os.read(self._read_fd, 64))
+            if arrived:
                 for signum in arrived:
                     _receive(signum)
                 logger.info("%s: asking the ledger to stop", signal.Signals(max(arrived)).name)

@@ -164,7 +164,8 @@ class PolicyPublisher:
         if dtype not in self._nbytes:
             self._nbytes[dtype] = self._uploader.plan(self._weights.tensors(), dtype).image.nbytes
         nbytes = self._nbytes[dtype]
-        if uploads := self._announcer.reserve(version.step, nbytes, self._ranks, copy=True):
+        uploads = self._announcer.reserve(version.step, nbytes, self._ranks, copy=True)
+        if uploads:
             tensors = self._weights.tensors()
             merge = _merging(self._lora.factors(), dtype) if self._lora is not None else None
             manifest, _ = self._uploader.write(tensors, version, uploads, dtype, merge)
@@ -231,7 +232,8 @@ class PolicyPublisher:
         name = f"step-{version.step}-{version.history_id[:8]}"
         # On a cluster, each start of a trainer has its own id (its epoch). With that in the name, a
         # trainer that returns from a lost node cannot overwrite its replacement's folder.
-        if epoch := os.environ.get(EPOCH_ENV):
+        epoch = os.environ.get(EPOCH_ENV)
+        if epoch:
             name += f"-{epoch[:8]}"
         target = self._run.weights / name
         plan = self._uploader.plan(tensors, dtype)

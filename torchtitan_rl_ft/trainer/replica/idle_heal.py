@@ -54,7 +54,8 @@ class IdleHeal:
                     f"trainer-{donor.replica_id} ended while this group fetched its state"
                 )
             lost = is_lost()
-        if (error := fetched.exception()) is not None:
+        error = fetched.exception()
+        if error is not None:
             logger.warning("could not fetch the state of trainer-%d: %s", donor.replica_id, error)
         if not link.all_agree(error is None):
             return None

@@ -111,7 +111,8 @@ class InterruptibleGroup(torchft.process_group.ProcessGroup):
         return self._connection.start(launch) if self._connection else lambda: None
 
     def _require_members(self, waited_s: float) -> None:
-        if lost := self._lost(waited_s):
+        lost = self._lost(waited_s)
+        if lost:
             raise MemberEnded(f"{', '.join(lost)} dropped out before the groups connected")
 
 
@@ -173,7 +174,8 @@ class _Connection:
                 self._closed.wait(min(POLL_S, WAIT_OVERHEAD * (time.monotonic() - started_s)))
             if work is not None:
                 work.wait()  # raises its error, and orders the compute stream after it
-                if (error := self._group.errored()) is not None:
+                error = self._group.errored()
+                if error is not None:
                     raise error
         except Exception as e:
             self.close(e)
@@ -191,7 +193,8 @@ class _Connection:
                     waiting_for, since_s = oldest, time.monotonic()
                     continue
                 waited_s = time.monotonic() - since_s
-                if (lost := self._lost(waited_s)) and self._oldest_unfinished() == oldest:
+                lost = self._lost(waited_s)
+                if lost and self._oldest_unfinished() == oldest:
                     raise MemberEnded(f"{', '.join(lost)} dropped out during a collective")
                 if waited_s > self._timeout_s:
                     raise TimeoutError(

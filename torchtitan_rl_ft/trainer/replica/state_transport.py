@@ -105,7 +105,8 @@ class StateTransport(CheckpointTransport[Any]):
 
             def do_GET(self) -> None:
                 try:
-                    if (offer := transport._accept(self)) is not None:
+                    offer = transport._accept(self)
+                    if offer is not None:
                         transport._send(offer, self.wfile)
                 except OSError as e:
                     logger.info("the state transfer to a healing group ended early: %s", e)
@@ -166,7 +167,8 @@ class StateTransport(CheckpointTransport[Any]):
         """Wait for the transfers in progress, until none has advanced for `stall_s`."""
         with self._changed:
             while (offer := self._offer) is not None and offer.senders:
-                if (left_s := offer.last_read_s + stall_s - time.monotonic()) <= 0:
+                left_s = offer.last_read_s + stall_s - time.monotonic()
+                if left_s <= 0:
                     return
                 self._changed.wait(left_s)
 
@@ -294,7 +296,8 @@ class _Body:
     def _fill(self, target: memoryview) -> None:
         while target:
             # readinto1 returns what has arrived, so progress shows within a chunk too.
-            if not (count := self._stream.readinto1(target)):
+            count = self._stream.readinto1(target)
+            if not count:
                 raise ConnectionError(f"the state transfer broke off after {self.n_bytes} bytes")
             self.n_bytes += count
             target = target[count:]

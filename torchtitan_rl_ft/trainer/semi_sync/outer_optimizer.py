@@ -81,7 +81,8 @@ class OuterOptimizer:
         """Copies in place; a checkpoint is read into the tensors of `state_dict` already."""
         with torch.no_grad():
             for name, buffer in self.state_dict().items():
-                if (theirs := state_dict[name]) is not buffer:
+                theirs = state_dict[name]
+                if theirs is not buffer:
                     buffer.copy_(theirs)
 
 

@@ -79,7 +79,8 @@ def decode(encoded: torch.Tensor, bits: int) -> torch.Tensor:
 
 def _blocks(flat: torch.Tensor, slices: int) -> torch.Tensor:
     """float32 [slices, B, V], padded with zeros."""
-    if missing := -len(flat) % (slices * BLOCK):
+    missing = -len(flat) % (slices * BLOCK)
+    if missing:
         flat = torch.nn.functional.pad(flat, (0, missing))
     return flat.float().view(slices, -1, BLOCK)
 

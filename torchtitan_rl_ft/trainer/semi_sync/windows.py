@@ -106,7 +106,8 @@ class WindowAttempt:
         if plan is None:
             return self._attempt.vote(Result(cause=cause))
         for suspect, samples in plan.doubts:
-            if (result := self._arbitrate(work, suspect, samples)).cause:
+            result = self._arbitrate(work, suspect, samples)
+            if result.cause:
                 return self._attempt.vote(result)
         self._repeats, self._started_window = self._started_window == _key(work), _key(work)
         if not plan.keeps[work.rank]:

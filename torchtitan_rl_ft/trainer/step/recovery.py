@@ -215,7 +215,8 @@ class Recovery:
             # The ledger interrupts a batch for a new group at most once, so this refusal need not
             # count towards the limit on retries.
             return
-        if pause_s := result.comparison.ruling.pause_s:
+        pause_s = result.comparison.ruling.pause_s
+        if pause_s:
             # The guards wait for a peer or the ledger to check a suspicious gradient. That wait
             # does not count as a retry.
             time.sleep(pause_s)

@@ -46,7 +46,8 @@ def write_adapter_files(
     """Everything except the record. Raises ConfigError, ExportError, ModelConfigError, OSError."""
     base = job.sections.model.hf_assets_path
     base = base if is_hub_name(base) else str(source_folder(job).absolute())
-    if (recorded := LoraRecord.read(job)) is None:
+    recorded = LoraRecord.read(job)
+    if recorded is None:
         raise ExportError(f"{metadata_folder(job)} describes no adapter")
     model = read_architecture(metadata_folder(job))
     config = peft_config(recorded.lora, model, base, recorded.text_only)

@@ -59,7 +59,8 @@ class AsTrained:
             listed = []
         elif not isinstance(listed, list):
             listed = [listed]
-        if missing := [i for i in Codec.of(model, self.stop_ids).end_ids if i not in listed]:
+        missing = [i for i in Codec.of(model, self.stop_ids).end_ids if i not in listed]
+        if missing:
             config["eos_token_id"] = [*listed, *missing]
         for key in ("stop_strings", STOP_STRINGS):  # training ignores those of the initial model
             config.pop(key, None)

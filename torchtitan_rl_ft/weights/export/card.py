@@ -100,7 +100,8 @@ def _results(job: Resolved, record: Mapping[str, Any]) -> Iterator[str]:
     path = job.run_folder.evaluation(record.get("step", 0))
     figures = evaluation_file.of_policy(path, str(record.get("token")))
     if "eval_reward" in record:  # the best model is exported before its evaluation is stored
-        of = f" `{name}`" if (name := job.sections.export.best_set) else ""
+        name = job.sections.export.best_set
+        of = f" `{name}`" if name else ""
         yield f"\nIts mean reward on the held-out prompts{of} is {record['eval_reward']:.3f}."
     elif figures and not figures.get("incomplete"):
         yield from ("", "## Held-out results", "")

@@ -91,7 +91,8 @@ def _read_job(run: Path) -> Resolved:
 
 def _check_out(out: Path, run: RunFolder) -> None:
     check_target(out)
-    if (record := read_record(out)) is None or run.path in out.resolve().parents:
+    record = read_record(out)
+    if record is None or run.path in out.resolve().parents:
         return
     owner = record.get("run_digest") or from_upgrade("exports:digest_of_run")(record)
     if owner != run_digest(run.path):
@@ -194,7 +195,8 @@ def _verify(path: Path) -> Marker:
         marker = read_marker(path)
     except ValueError as e:
         raise CheckpointDamaged(f"checkpoint {path}: {e}") from e
-    if problem := damage(path, marker.files):
+    problem = damage(path, marker.files)
+    if problem:
         raise CheckpointDamaged(f"checkpoint {path} is damaged: {problem}")
     return marker
 

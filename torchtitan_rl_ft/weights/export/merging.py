@@ -46,7 +46,8 @@ class Factors:
         """
         merged = dict(weights)
         for name, weight in weights.items():
-            if (module := name.removesuffix(".weight")) in self.lora.modules:
+            module = name.removesuffix(".weight")
+            if module in self.lora.modules:
                 a, b = (self.tensors[f"{module}.lora_{x}"] for x in "AB")
                 # Each rank computes the whole product, so that all layouts give the same bits.
                 update = (b * self.lora.scale) @ a
@@ -88,7 +89,8 @@ class MergedModel:
             for name in file.offset_keys():
                 if is_redundant(name, model.tied_embeddings):
                     continue
-                shape = (stored := file.get_slice(name)).get_shape()
+                stored = file.get_slice(name)
+                shape = stored.get_shape()
                 for i, (part, part_shape) in enumerate(model.released_parts(name, shape).items()):
                     self._sources[part] = stored, ... if part_shape == shape else i
                     self.shapes[part] = part_shape

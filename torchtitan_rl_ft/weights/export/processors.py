@@ -32,7 +32,8 @@ def image_limit(job: Resolved) -> int | None:
 
 def limit_images(folder: Path, model: Path, max_pixels: int) -> None:
     """Edit the copies of the `model`'s files in `folder`. Raises ModelConfigError, OSError."""
-    if (vision := vision_of(model)) is None:
+    vision = vision_of(model)
+    if vision is None:
         return
     least, most = vision.areas(max_pixels)
     own, outer = (read_json(p) if (p := folder / name).exists() else {} for name in PROCESSOR_FILES)

@@ -121,7 +121,8 @@ def write_side_files(
     write_json(folder / GENERATION_FILE, as_trained.generation_config(metadata))
     if as_trained.max_pixels:
         limit_images(folder, metadata, as_trained.max_pixels)
-    if index := layout.index():
+    index = layout.index()
+    if index:
         write_json(folder / INDEX_FILE, index)
 
 
@@ -226,7 +227,8 @@ def _write_metadata(folder: Path, source: Path, dtype: str) -> None:
     copy_metadata(source, folder)
     # The config's dtype has two keys: transformers 5 reads "dtype", and 4 reads "torch_dtype".
     for name in ("text_config", "vision_config"):
-        if part := config.get(name):
+        part = config.get(name)
+        if part:
             for key in part.keys() & {"dtype", "torch_dtype"}:
                 part[key] = dtype
     write_json(folder / "config.json", {**config, "dtype": dtype, "torch_dtype": dtype})
@@ -256,7 +258,8 @@ def not_finite(tensor: str, dtype: str) -> ExportError:
 
 def _keep_added_files(old: Path, new: Path) -> None:
     """Copy the files that the user added to the export `old`, such as a model card, into `new`."""
-    if (record := read_record(old)) is None:
+    record = read_record(old)
+    if record is None:
         return
     ours = [*record.get("files", []), *os.listdir(new)]
     if is_users(old / CARD_FILE):

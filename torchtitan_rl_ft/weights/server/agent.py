@@ -123,7 +123,8 @@ def make(nixl: Any, owner: str, weights: WeightsSection) -> Agent:
     """
     ports = weights.ucx_ports
     needed = min(PORTS_LEFT, len(ports) // 2)
-    if (free := free_of(ports, enough=needed)) < needed:
+    free = free_of(ports, enough=needed)
+    if free < needed:
         raise NixlError(f"{MAKING}: {_taken(weights, free)}")
     try:
         return Agent(nixl, owner)

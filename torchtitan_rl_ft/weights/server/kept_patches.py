@@ -51,7 +51,8 @@ class KeptPatches:
         with self._mutex:
             pair = self._pairs.setdefault((manifest.digest, base), _Pair())
             while len(self._pairs) > MAX_PAIRS or self.nbytes > room:
-                if (oldest := next(iter(self._pairs))) == (manifest.digest, base):
+                oldest = next(iter(self._pairs))
+                if oldest == (manifest.digest, base):
                     return
                 del self._pairs[oldest]
             pair.nbytes += len(patch or b"") - len(pair.patches.get(index) or b"")

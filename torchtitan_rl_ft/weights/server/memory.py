@@ -64,7 +64,8 @@ class MappedFile:
     def allocate(self, ranges: Sequence[Range]) -> None:
         """Call this before writing `ranges`: a write to a full tmpfs kills the process with SIGBUS.
         Raises OSError."""
-        if not (missing := self.unallocated_bytes):
+        missing = self.unallocated_bytes
+        if not missing:
             return
         needed = min(missing, total(ranges))
         if needed > (free := free_bytes(self._folder)):

@@ -155,7 +155,8 @@ class Sender:
             await asyncio.wait([task], timeout=wait_s)
             if not task.done():
                 return False
-            if error := task.result():
+            error = task.result()
+            if error:
                 raise NixlError(error)
             return True
 
@@ -277,7 +278,8 @@ class Sender:
                 error = str(e)
             # Closing the agent deregisters its buffers, which may take as long as registering them.
             self._deadlines[index] = clock.Deadline(pinning.limit_s)
-            if (failed := self._lanes.pop(index, None)) is not None:
+            failed = self._lanes.pop(index, None)
+            if failed is not None:
                 failed.agent.close()
             return error
         finally:

@@ -158,7 +158,8 @@ class Store:
 
     def __getitem__(self, id: str) -> Buffer:
         """Return the buffer with this id, or raise UnknownBuffer."""
-        if (buffer := self._buffers.get(id)) is None:
+        buffer = self._buffers.get(id)
+        if buffer is None:
             raise UnknownBuffer(f"{self.folder.name} has abandoned or recycled buffer {id}")
         return buffer
 
@@ -328,7 +329,8 @@ class Store:
                 buffer.chunks = buffer.manifest.all_chunks
                 if buffer.memory.nbytes != buffer.manifest.image.nbytes:
                     raise WeightsInvalid(f"{WEIGHTS_FILE} has the wrong size")
-                if damage := self.verify(buffer):
+                damage = self.verify(buffer)
+                if damage:
                     logger.warning("%s", damage)
         except (OSError, ValueError, WeightsInvalid) as e:
             logger.warning("removing %s: %s", folder, e)

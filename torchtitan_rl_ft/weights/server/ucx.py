@@ -22,7 +22,8 @@ def devices(weights: WeightsSection) -> tuple[str, ...]:
     """`ucx_devices`, with this host's ports for "rdma". Raises OSError if it has none."""
     if weights.ucx_devices != "rdma":
         return tuple(weights.ucx_devices.split(","))
-    if ports := network.rdma_ports():
+    ports = network.rdma_ports()
+    if ports:
         return ports
     raise OSError(
         'weights.ucx_devices = "rdma", but this host has no active RDMA port: bring its links up, '

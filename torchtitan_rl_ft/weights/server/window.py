@@ -51,7 +51,8 @@ class Window:
         self._map(self.address, _NO_ACCESS, _REPLACE)
 
     def _map(self, address: int | None, protection: int, flags: int, fd: int = -1) -> int:
-        if (mapped := _libc.mmap(address, self._nbytes, protection, flags, fd, 0)) == -1:
+        mapped = _libc.mmap(address, self._nbytes, protection, flags, fd, 0)
+        if mapped == -1:
             code = ctypes.get_errno()
             raise OSError(code, f"mmap of {self._nbytes} bytes: {os.strerror(code)}")
         return mapped

@@ -56,7 +56,8 @@ def choose(
     rollout, weights = resolved.sections.rollout, resolved.sections.weights
     if rollout.weight_transport == "disk":
         return TransportChoice("disk", "as configured")
-    if not (plan := JobPlan.of(resolved.sections)).publishes:
+    plan = JobPlan.of(resolved.sections)
+    if not plan.publishes:
         return TransportChoice("disk", "no policy is transferred in this mode")
     if plan.on_cluster:
         how = "over UCX" if weights.uses_nixl else "as patches over TCP"

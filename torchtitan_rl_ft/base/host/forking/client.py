@@ -84,7 +84,8 @@ class ForkServer:
         """Like `process.spawn`, but returns None if the server is unavailable. Raises OSError if
         the log cannot be opened."""
         await self.wait_for_imports()
-        if (ready := self._ready) is None:
+        ready = self._ready
+        if ready is None:
             return None
         server, control = ready
         program = json.dumps([list(argv), dict(env), outlives_parent])
@@ -167,7 +168,8 @@ async def _request(control: socket.socket, log_fd: int, program: str) -> _Forked
 async def _read_line(peer: socket.socket) -> str:
     line = b""
     while not line.endswith(b"\n"):
-        if not (more := await asyncio.get_running_loop().sock_recv(peer, 4096)):
+        more = await asyncio.get_running_loop().sock_recv(peer, 4096)
+        if not more:
             raise ConnectionError("it closed the connection")
         line += more
     return line.decode().strip()

@@ -55,7 +55,8 @@ class EarlyStart:
         self, argv: Sequence[str], *, log: Path, env: Mapping[str, str], outlives_parent: bool
     ) -> process.Child | None:
         """Like `process.spawn`, but returns None if the process is used or gone."""
-        if (child := self._waiting) is None:
+        child = self._waiting
+        if child is None:
             return None
         parent = None if outlives_parent else os.getpid()
         try:
@@ -70,7 +71,8 @@ class EarlyStart:
 
     def close(self) -> None:
         """End both processes, unless the client has started."""
-        if (child := self._waiting) is not None:
+        child = self._waiting
+        if child is not None:
             self._waiting = None
             with contextlib.suppress(OSError):
                 self._channel.settimeout(ANSWER_TIMEOUT_S)
@@ -84,7 +86,8 @@ class EarlyStart:
 def take_server(command: Sequence[str], env: Mapping[str, str], log: Path) -> OwnServer | None:
     """The server that this process was given, which continues as if `command` had started it. It is
     offered once, and is ended if it began with another module or environment."""
-    if not (given := os.environ.pop(SERVER_ENV, "")):
+    given = os.environ.pop(SERVER_ENV, "")
+    if not given:
         return None
     client, pid, fd, key = json.loads(given)
     if client != os.getpid():
@@ -102,12 +105,14 @@ def take_server(command: Sequence[str], env: Mapping[str, str], log: Path) -> Ow
 
 def receive_order(channel: socket.socket) -> Any:
     """Wait for an order, and send all further output to its log. Raises EOFError."""
-    if fds := socket.recv_fds(channel, 1, 1)[1]:
+    fds = socket.recv_fds(channel, 1, 1)[1]
+    if fds:
         os.dup2(fds[0], 1)
         os.dup2(fds[0], 2)
         os.close(fds[0])
     with channel.makefile("rb") as reader:
-        if not (line := reader.readline()).endswith(b"\n"):
+        line = reader.readline()
+        if not line.endswith(b"\n"):
             raise EOFError("no order has come")
     return json.loads(line)
 

@@ -18,11 +18,13 @@ def fork_hazard() -> str | None:
         return "the CUDA driver is initialized"
     if _other_threads():
         # Libraries that are prepared for forks, such as OpenBLAS, stop their threads before one.
-        if (pid := os.fork()) == 0:
+        pid = os.fork()
+        if pid == 0:
             os._exit(0)
         os.waitpid(pid, 0)
         time.sleep(_THREAD_EXIT_S)
-        if names := _other_threads():
+        names = _other_threads()
+        if names:
             return f"other threads are running ({', '.join(names)})"
     return None
 

@@ -62,7 +62,8 @@ def run(
         argv, env = program.argv, {**program.env, **set_by_imports}
         if not runs_module(argv):
             _new_interpreter(argv, program.env)
-        if changed := {key for key, _ in read_at_import(env).items() ^ loaded_with.items()}:
+        changed = {key for key, _ in read_at_import(env).items() ^ loaded_with.items()}
+        if changed:
             print(f"importing again: the fork server has another {', '.join(sorted(changed))}")
             _new_interpreter(argv, program.env)
         os.environ.clear()
@@ -90,7 +91,8 @@ def fork_own_server() -> OwnServer | None:
     if not _preloaded or fork_hazard():
         return None
     parent, (ours, theirs) = os.getpid(), socket.socketpair()
-    if pid := _fork():
+    pid = _fork()
+    if pid:
         theirs.close()
         return OwnServer(pid, ours)
     ours.close()
@@ -109,9 +111,11 @@ def _until_execute(function: Callable[[], None]) -> _Execute | None:
 
 def reseed() -> None:
     """Python's own generator is reseeded by the fork."""
-    if numpy_random := sys.modules.get("numpy.random"):
+    numpy_random = sys.modules.get("numpy.random")
+    if numpy_random:
         numpy_random.seed()
-    if torch := sys.modules.get("torch"):
+    torch = sys.modules.get("torch")
+    if torch:
         torch.default_generator.seed()
 
 
@@ -141,7 +145,8 @@ def _serve(control: socket.socket) -> NoReturn:
 
 def fork_orphan() -> bool:
     """Fork twice, so that a client that is a subreaper adopts the fork. Returns True in it."""
-    if middle := _fork():
+    middle = _fork()
+    if middle:
         os.waitpid(middle, 0)
         return False
     middle = os.getpid()

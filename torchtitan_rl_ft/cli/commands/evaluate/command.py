@@ -60,7 +60,8 @@ def read_run(folder: RunFolder, overrides: Sequence[Override]) -> Resolved:
         kept = metadata_folder(run) / "chat_template.jinja"
         run = run.with_choice("data.chat_template", str(kept), "the run's copy")
     run = run.with_overrides(overrides)
-    if problem := script_mark.problem(folder, user_code.specs(run, without=_FOR_TRAINING)):
+    problem = script_mark.problem(folder, user_code.specs(run, without=_FOR_TRAINING))
+    if problem:
         raise ConfigError(problem)
     return run
 
@@ -150,7 +151,8 @@ def _prepare(
     else:
         scored = model.named(run, job, args.model)
     if of_run:
-        if inputs := run.run_folder.latest_inputs():
+        inputs = run.run_folder.latest_inputs()
+        if inputs:
             say(f"using the run's code and data in {inputs}; give a TOML file for edited ones")
         with contextlib.suppress(FileNotFoundError):
             shutil.copyfile(run.run_folder.path / run_date.FILE, folder / run_date.FILE)

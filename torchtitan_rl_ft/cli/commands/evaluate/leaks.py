@@ -17,7 +17,8 @@ def require_unseen(run: Resolved, typed: Collection[str]) -> None:
         return
     trained = training_rows(Resolved.read(run.run_folder.path))
     # These rows are what the run would have left out, had it known the evaluation data.
-    if seen := trained - training_rows(run):
+    seen = trained - training_rows(run)
+    if seen:
         raise ConfigError(
             f"{run.where(keys[0])} has the questions of {len(seen):,} of the run's training rows: "
             "remove them, or score the run's export with a TOML file and --model"

@@ -55,14 +55,16 @@ def require_possible(run: Resolved, split: str | None, changed: Collection[str])
     """`changed` has the keys that replace those of a stored run. Raises ConfigError."""
     if not run.sections.data.has_rows:
         raise ConfigError(f"{OPTION} writes rows of data: set data.path or data.sets")
-    if name := next((t.name for t in run.sections.data.sets if not t.name.strip(".")), None):
+    name = next((t.name for t in run.sections.data.sets if not t.name.strip(".")), None)
+    if name:
         raise ConfigError(f"{OPTION} needs a folder for each set: rename the set {name!r}")
     if split == "held-out":
         raise ConfigError(
             f"{OPTION} writes rows to train on, and those must not be held out: leave out --split"
         )
     keys = (k for k in changed if k.startswith("data.") or k == "rl.eval_prompts")
-    if keys := sorted(set(keys) - {KEY}):
+    keys = sorted(set(keys) - {KEY})
+    if keys:
         raise ConfigError(
             f"with {run.where(keys[0])}, {OPTION} might write the run's held-out prompts: leave "
             "the key out, or score the run's export with a TOML file and --model"
@@ -199,7 +201,8 @@ class Draft:
         for split, data in splits.items():
             write(data, list(range(len(data))), split, {})
         carved, files = [t.name for t in tables if not t.split], []
-        if held_out := sorted({int(row) for name in carved for row in own.hold_out.chosen[name]}):
+        held_out = sorted({int(row) for name in carved for row in own.hold_out.chosen[name]})
+        if held_out:
             if any(split_of(Path(t.split), "") == "test" for t in tables):
                 raise DataError(
                     "the held-out rows and the data's test split would share a file: name that "

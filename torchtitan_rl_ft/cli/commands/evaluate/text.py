@@ -56,7 +56,8 @@ def render(found: dict[str, Any], out: Path | None) -> str:
         rows += [("", ""), ("set", name)] if name else []
         rows += _rows(figures)
     rows.append(("verdict", found["verdict"]))
-    if written := found.get("pass_rates"):
+    written = found.get("pass_rates")
+    if written:
         rows += _written(written, is_mixture="sets" in found)
     command = f"torchtitan samples {shlex.quote(str(out or 'DIR'))}"
     rows.append(("responses", command if out else f"add --out DIR, then run `{command}`"))
@@ -106,7 +107,8 @@ def _rows(found: dict[str, Any]) -> Iterator[tuple[str, str]]:
     if found["no_signal"] is not None:
         equal = "rewards or equal accuracy" if found["only_shaping"] else "rewards"
         yield "no signal", say("{no_signal:.1%} of {groups} groups have equal ") + equal
-    if penalized := found["failed_samples"] - found["missing_samples"]:
+    penalized = found["failed_samples"] - found["missing_samples"]
+    if penalized:
         yield "failed", f"{penalized} of {found['samples']} responses, which count as wrong"
     if found["declined_samples"]:
         yield "unscored", say("{declined_samples} of {samples} responses, which are left out")

@@ -176,7 +176,8 @@ def check_export(job: SmokeJob) -> Result:
     out = job.folder / "exported"
     job.command("export", str(job.run.path), str(out))
     folders = (out, job.run.export, job.folder / "model")
-    if missing := [str(f) for f in folders if not (f / "model.safetensors").exists()]:
+    missing = [str(f) for f in folders if not (f / "model.safetensors").exists()]
+    if missing:
         return False, f"no model in {', '.join(missing)}"
     saved, served, initial = (load_file(f / "model.safetensors") for f in folders)
     same = sum(n in served and t.to(served[n].dtype).equal(served[n]) for n, t in saved.items())
@@ -234,7 +235,8 @@ def _kill(job: SmokeJob, target: str) -> float:
 
     def is_warm() -> bool:
         failures = [*job.crashes(), *(e for e in job.events(Warn) if e.phase == "warm")]
-        if failed := [e for e in failures if e.subject == awaited]:
+        failed = [e for e in failures if e.subject == awaited]
+        if failed:
             raise SmokeJobFailed(f"the replacement of {target} has failed: {failed[0].cause}")
         return awaited not in still_cold(plan, job.events(TypedEvent))
 

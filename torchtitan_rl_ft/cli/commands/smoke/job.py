@@ -93,7 +93,8 @@ class SmokeJob:
         deadline = time.monotonic() + WAIT_S
         while True:
             code = self._child.returncode
-            if found := find():
+            found = find()
+            if found:
                 return found
             if code is not None:
                 raise SmokeJobFailed(

@@ -148,7 +148,8 @@ def earlier_job(job: Resolved) -> Resolved | None:
 
 def recorded_layout(job: Resolved, but: Container[str] = ()) -> Resolved:
     """The job with the layout that was last chosen in its run folder, if any, `but` those keys."""
-    if (earlier := earlier_job(job)) is None:
+    earlier = earlier_job(job)
+    if earlier is None:
         return job
     with contextlib.suppress(ConfigError):
         planned = (k for k in earlier.origins if is_planned(earlier, k) and k not in but)
@@ -226,7 +227,8 @@ def layouts(
         options(PLACEMENT, ["separate", "colocated"], plan.publishes),
         options(ARGUMENTS, [arguments(job, size) for size in tensor_sizes], plan.generates),
     ):
-        if (trainers := (groups + spares) * plan.trainers.ranks * plan.trains) > gpus:
+        trainers = (groups + spares) * plan.trainers.ranks * plan.trains
+        if trainers > gpus:
             continue
         room = (gpus if placement == "colocated" else gpus - trainers) - frozen_ranks(plan)
         ranks = engine_ranks(words) if is_open(job, ARGUMENTS) else plan.policy_engines[0].ranks

@@ -46,11 +46,13 @@ def _changes(search: Search) -> list[Change]:
     job = search.job
     settings, adapters, lengths = list(_settings(job)), list(_lora(job)), list(_shorter(job))
     kinds = [*([setting] for setting in settings), adapters, lengths]
-    if found := [change for kind in kinds if (change := _first_fitting(search, kind))]:
+    found = [change for kind in kinds if (change := _first_fitting(search, kind))]
+    if found:
         return found
     common = {key: value for setting in settings for key, value in setting.items()}
     both = [{**common, **a, **b} for b, a in product([{}, *lengths], [{}, *adapters])]
-    if (combined := _first_fitting(search, both)) is None:
+    combined = _first_fitting(search, both)
+    if combined is None:
         return []
     for setting in settings:
         fewer = {key: value for key, value in combined.items() if key not in setting}
@@ -184,7 +186,8 @@ def _on(search: Search, count: int, gpu_bytes: int) -> Search:
 def _cause(search: Search) -> str:
     """What does not fit in the layout with the widest replica group that comes closest."""
     for shape in reversed(list(search.group_shapes())):
-        if closest := [max(_misfits(search, *layout)) for layout in search.allowed(shape)]:
+        closest = [max(_misfits(search, *layout)) for layout in search.allowed(shape)]
+        if closest:
             return min(closest)[1]
     if frozen_ranks(JobPlan.of(search.job.sections)) >= search.gpus > 0:
         return "a judge, teacher or other frozen group cannot share a GPU with the policy's engines"

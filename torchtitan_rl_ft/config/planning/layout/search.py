@@ -126,7 +126,8 @@ class Search:
         while left and not (self.job.sections.cluster.on_ray and len(placeable) == CLUSTER_TRIES):
             chosen = _preferred(left)
             left = [other for other in left if other is not chosen]
-            if (plan := self._place(chosen.plan)) is None:
+            plan = self._place(chosen.plan)
+            if plan is None:
                 continue
             if self._fits_hosts(chosen.job, plan):
                 return self.warmed(self._fastest(chosen))
@@ -260,7 +261,8 @@ class Search:
         )
 
     def _fastest(self, chosen: Candidate) -> Resolved:
-        if (speed := self._speed(chosen.plan)) is None:
+        speed = self._speed(chosen.plan)
+        if speed is None:
             return chosen.job
         return speed.fastest(chosen.job, engines_may_stay=OFFLOAD not in self.fixed)
 

@@ -31,7 +31,8 @@ def summary(job: Resolved, where: str) -> str:
         return f"layout for {where}: {' and '.join(parts) or 'external engines'}"
     groups, ranks = plan.trainers.count, plan.trainers.ranks
     parts.insert(0, counted(groups, "replica group") + f" of {ranks} ranks" * (ranks > 1))
-    if (degree := job.get(CONTEXT_DEGREE)) > 1:
+    degree = job.get(CONTEXT_DEGREE)
+    if degree > 1:
         parts[0] += f" (context parallelism {degree})"
     return (
         f"layout for {where}: {' and '.join(parts)}{', colocated' * plan.colocated}, micro-batch "

@@ -42,7 +42,8 @@ def with_warm_replacements(
 
 
 def _has_room(job: Resolved, roles: RoleSet, model: ModelSize, gpu_bytes: int) -> bool:
-    if (needs := role_memory(job, roles, model, on_gpu=True)) is None:
+    needs = role_memory(job, roles, model, on_gpu=True)
+    if needs is None:
         return False
     if isinstance(needs, EngineMemory) and not needs.options.resident:
         return needs.options.spare_bytes(gpu_bytes) >= waiting_bytes(job.sections, roles.group)

@@ -26,7 +26,8 @@ def import_only_served_model(argv: Sequence[str]) -> None:
     """
     if os.environ.get(PACKAGE_ENV) or "SGLANG_DISABLED_MODEL_ARCHS" in os.environ:
         return
-    if modules := _defining_modules(architectures(argv)):
+    modules = _defining_modules(architectures(argv))
+    if modules:
         os.environ[MODULES_ENV] = ",".join(modules)
         os.environ[PACKAGE_ENV] = __name__
 

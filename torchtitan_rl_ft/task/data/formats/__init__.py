@@ -90,10 +90,12 @@ def _reason(file: DataFile, error: Exception) -> str:
     # Parquet's decoders report a failed allocation as an OSError.
     if isinstance(error, MemoryError) or re.search("(?i)alloc|out of memory", str(error)):
         return "there is not enough memory; allow the job more, or remove the largest columns"
-    if reason := getattr(error, "strerror", None):
+    reason = getattr(error, "strerror", None)
+    if reason:
         return reason
     reason = f"it is damaged or cut off ({str(error).strip()})"
-    if (suffix := file.path.suffix).lower() in COMPRESSIONS:
+    suffix = file.path.suffix
+    if suffix.lower() in COMPRESSIONS:
         reason += f"; if it is not compressed, remove {suffix} from its name"
     return reason
 

@@ -134,7 +134,8 @@ def _rows(batch: pa.RecordBatch, limits: ReadOptions | None) -> Iterator[dict[st
             if len(batch) == 1:
                 yield BadRow(f"a value cannot be read: {e}")
                 return
-    if half := len(batch) // 2:
+    half = len(batch) // 2
+    if half:
         yield from _rows(batch.slice(0, half), limits)
         yield from _rows(batch.slice(half), limits)
 

@@ -96,7 +96,8 @@ class _Reading(NamedTuple):
 
 def find_header(file: DataFile, head: str, options: ReadOptions) -> Header | None:
     """`head` is the start of the file's text. None if it is empty. Raises DataError."""
-    if not (readings := _readings(file, head)):
+    readings = _readings(file, head)
+    if not readings:
         return None
     possible = [r for r in readings if _is_possible(r, options)]
     if not possible:
@@ -107,7 +108,8 @@ def find_header(file: DataFile, head: str, options: ReadOptions) -> Header | Non
             "data.prompt_key or data.answer_key to one of these"
         )
     best = max(possible, key=lambda r: _evidence(r, options))
-    if problem := _row_above(best, options) or _rival(best, possible, options):
+    problem = _row_above(best, options) or _rival(best, possible, options)
+    if problem:
         # The model would see the prompt's column, which may be an environment's secret.
         keys = "data.answer_key" if options.whole_rows else "data.prompt_key or data.answer_key"
         raise DataError(
@@ -121,10 +123,12 @@ def _readings(file: DataFile, head: str) -> list[_Reading]:
     top, number = {}, 1
     for record in _RECORD.finditer(head):
         top[number] = record[0]
-        if (number := number + 1 + record[0].count("\n")) > HEADER_WITHIN:
+        number = number + 1 + record[0].count("\n")
+        if number > HEADER_WITHIN:
             break
     delimiters = "\t,;|" if ".tsv" in map(str.lower, file.path.suffixes) else DELIMITERS
-    if declared := re.fullmatch(r'"?sep=([^"])"?', top[1]):
+    declared = re.fullmatch(r'"?sep=([^"])"?', top[1])
+    if declared:
         delimiters, top[1] = declared[1], ""
     split = {d: [_split(n, line, d) for n, line in top.items()] for d in delimiters}
     divided = {h.line for lines in split.values() for h in lines if h.cells[1:]}

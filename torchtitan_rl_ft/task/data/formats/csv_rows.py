@@ -41,7 +41,8 @@ def read_csv(file: DataFile, text: IO[str], head: str, options: ReadOptions) -> 
     for rows. So a low `max_row_bytes` does not apply here. Raises DataError."""
     options = replace(options, max_row_bytes=max(options.max_row_bytes, MAX_ROW_BYTES))
     csv.field_size_limit(max(csv.field_size_limit(), options.max_row_bytes))
-    if header := find_header(file, head, options):
+    header = find_header(file, head, options)
+    if header:
         for record in as_rows(file, header, cells_below(header, text, head, options)):
             if isinstance(record.row, _Unread):
                 raise DataError(f"{file.name}, line {record.number}: {record.row}")
@@ -76,7 +77,8 @@ def is_row(cells: list[str], header: Header) -> bool:
 
 def _column_names(file: DataFile, header: Header) -> list[str]:
     names = [cell.strip().strip('"') or f"column_{i}" for i, cell in enumerate(header.cells, 1)]
-    if twice := [name for name, count in Counter(names).items() if count > 1]:
+    twice = [name for name, count in Counter(names).items() if count > 1]
+    if twice:
         raise DataError(
             f"{file.name}, line {header.line}: two columns are named {excerpt(twice[0])}; "
             "the header must give each column its own name"
@@ -107,7 +109,8 @@ def cells_below(header: Header, text: IO[str], head: str, options: ReadOptions) 
         last += 1
         if isinstance(line, BadRow):
             raise line
-        if (size := size + len(line)) > options.max_row_bytes + MAX_EMBEDDED_CHARS:
+        size = size + len(line)
+        if size > options.max_row_bytes + MAX_EMBEDDED_CHARS:
             raise options.too_large()
         if len(line) > options.max_row_bytes:  # it has images
             csv.field_size_limit(max(csv.field_size_limit(), len(line)))

@@ -191,7 +191,8 @@ def _unwrap(value: Any, options: ReadOptions) -> list[Any]:
     """The rows in a file's only object; empty if the object is itself a row."""
     if not isinstance(value, dict):
         return []
-    if prompts := [v for k, v in value.items() if is_prompt_column(k, options)]:
+    prompts = [v for k, v in value.items() if is_prompt_column(k, options)]
+    if prompts:
         first = prompts[0][:1] if isinstance(prompts[0], list) else []
         if first and _has_prompt(first[0], options):  # {"questions": [rows]}
             return prompts[0]

@@ -76,7 +76,8 @@ def _value_sizes(source: Any, page: dict[int, Any], codec: str, column: Any) -> 
     values = _expanded(source, stored, size, codec)
     while length := values.read(4):
         left = int.from_bytes(length, "little")
-        if (levels := levels - 1) < 0:
+        levels = levels - 1
+        if levels < 0:
             yield left
         while left and (part := values.read(min(left, MIB))):
             left -= len(part)

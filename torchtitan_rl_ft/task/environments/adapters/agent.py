@@ -183,7 +183,8 @@ class AgentEnvironment(Asking):
 
     def end_requests(self) -> None:
         """Wake the agent's threads that wait for a reply."""
-        if run := self._run:
+        run = self._run
+        if run:
             run.endpoint.end_requests()
 
     def _answer(
@@ -205,10 +206,12 @@ class AgentEnvironment(Asking):
         if self.cue.expected and self._follows_journal:
             digest, _, took_s = self.cue.expected.partition(" ")  # END matches no request
             timeout_s = min(REPLAY_S + 2 * float(took_s or 0), self.timeout_s / 2)
-            if exchange := run.exchanges.find(digest, self.mask, timeout_s):
+            exchange = run.exchanges.find(digest, self.mask, timeout_s)
+            if exchange:
                 return exchange
             self._follows_journal = False
-        if exchange := run.exchanges.next(self.mask):
+        exchange = run.exchanges.next(self.mask)
+        if exchange:
             return exchange
         return None if at_limit or run.raised_limit() else run.check()
 
@@ -221,7 +224,8 @@ class AgentEnvironment(Asking):
             run.exchanges.refuse(refusal)
             raise
         self._before, took_s = list(self._conversations), exchange.pause_s
-        if continued := self._continued(request):
+        continued = self._continued(request)
+        if continued:
             number, news = continued
             old = self._conversations[number]
             self._conversations[number] = _Conversation(exchange, request)
@@ -341,7 +345,8 @@ class _Run:
 
     def stop(self) -> None:
         """Raises StillRuns."""
-        if task := self._task:
+        task = self._task
+        if task:
             task.get_loop().call_soon_threadsafe(_cancel_unless_cleaning, task)
         self.endpoint.end_requests()
         stopped = self.ended.wait(STOP_S)

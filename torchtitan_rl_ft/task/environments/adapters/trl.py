@@ -128,7 +128,8 @@ class ToolEnvironment:
         reset, row["prompt"] = self.exposed.reset, prompt
         arguments = _accepted(reset, row)
         _check_arguments(reset, arguments, f"the row's columns are {listed(list(row))}")
-        if (added := awaited(reset(**arguments))) is not None:
+        added = awaited(reset(**arguments))
+        if added is not None:
             if not isinstance(added, str | list):
                 raise results.BadResult("text or None, or else a method reset(row, seed)", added)
             content = results.text(prompt[-1]["content"]) + results.text(added)
@@ -183,7 +184,8 @@ class ToolEnvironment:
                 if name not in NOT_TOOLS and not name.startswith("_")
             ]
             by_name = {tool.name: tool for tool in tools}
-            if twice := [t.name for t in tools if t.function != by_name[t.name].function]:
+            twice = [t.name for t in tools if t.function != by_name[t.name].function]
+            if twice:
                 raise ConfigError(f"two tools are named {twice[0]}: rename one")
             self._made[key] = instance, by_name
         return self._made[key]
@@ -193,9 +195,11 @@ class ToolEnvironment:
         if call.get("error"):
             return _BadCall(call["error"])
         name, arguments = call["function"]["name"], call["function"]["arguments"]
-        if (tool := self._tools.get(name)) is None:
+        tool = self._tools.get(name)
+        if tool is None:
             return _BadCall(f"Tool {name} not found.")
-        if bound := [key for key in bound_keywords(tool.function) if key in arguments]:
+        bound = [key for key in bound_keywords(tool.function) if key in arguments]
+        if bound:
             return _BadCall(f"{name}() got an unexpected keyword argument {min(bound)!r}")
         try:
             return tool.function(**arguments | ({CALL_ID: call["id"]} if tool.wants_id else {}))

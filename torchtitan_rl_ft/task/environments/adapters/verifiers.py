@@ -90,7 +90,8 @@ def _configure(vf: Any, name: str, options: dict[str, Any]) -> tuple[Any, str]:
             chosen.setdefault("runtime", {"type": "subprocess"})
         block[role] = chosen
     config = vf.resolve_env_config(copy.deepcopy(block))
-    if problems := list(_hosted(vf, config, options, OPTIONS)):
+    problems = list(_hosted(vf, config, options, OPTIONS))
+    if problems:
         raise ConfigError(problems)
     if "retries" in options:
         raise ConfigError(f"{OPTIONS}.retries has no effect: set environment.recovery instead")

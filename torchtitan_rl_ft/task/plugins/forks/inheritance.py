@@ -155,7 +155,8 @@ def _compute_in_one_thread() -> None:
     for library in set(re.findall(rb"/.*/libgomp[^/\n]*", Path("/proc/self/maps").read_bytes())):
         with contextlib.suppress(OSError):  # the file has been replaced
             ctypes.CDLL(os.fsdecode(library), os.RTLD_NOLOAD).omp_set_num_threads(1)
-    if torch := sys.modules.get("torch"):
+    torch = sys.modules.get("torch")
+    if torch:
         torch.set_num_threads(1)
 
 

@@ -64,7 +64,8 @@ class ParentChannel:
         while (end := self._unread.find(b"\n", searched)) < 0:
             searched = len(self._unread)
             self._idle()
-            if not (data := os.read(self._requests, _READ_BYTES)):
+            data = os.read(self._requests, _READ_BYTES)
+            if not data:
                 return None
             self._unread += data
         line, self._unread = self._unread[:end], self._unread[end + 1 :]

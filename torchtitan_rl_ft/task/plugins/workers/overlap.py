@@ -68,7 +68,8 @@ class OverlappingCalls:
         answer = await call
         if os.getpid() != self._pid:  # the user's code has forked, and both have returned
             os._exit(0)
-        if pending := self._pending.pop(call_id, None):
+        pending = self._pending.pop(call_id, None)
+        if pending:
             with contextlib.suppress(ConnectionError):
                 self.channel.send(answer, finished=call_id, stalled_s=self._tick() - pending[1])
         return answer

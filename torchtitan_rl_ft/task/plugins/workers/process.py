@@ -221,5 +221,6 @@ async def kill(workers: Collection[Worker], others: Collection[ProcessId] = ()) 
     """Kill workers with their subprocesses, even if the caller is cancelled meanwhile."""
     leaders, deadline_s = [w.id for w in workers], time.monotonic() + EXIT_GRACE_S
     await asyncio.shield(in_background(process.kill_sessions(leaders, deadline_s, others)))
-    if exits := [w._exit for w in workers if not w.ended]:
+    exits = [w._exit for w in workers if not w.ended]
+    if exits:
         await asyncio.wait(exits, timeout=deadline_s - time.monotonic())

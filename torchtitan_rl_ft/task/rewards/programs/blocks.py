@@ -33,7 +33,8 @@ def find_program(
         ended: Whether the response has ended by itself, which also closes the prompt's block.
     """
     blocks = list(_blocks(text, prelude))
-    if opened := _open_block(prompt):
+    opened = _open_block(prompt)
+    if opened:
         first = next(_blocks(opened + text + "\n```" * ended, prelude), ("", ""))
         blocks.insert(0, ("python", first[1]))
     ranked = [
@@ -69,7 +70,8 @@ def _blocks(text: str, prelude: str) -> Iterator[tuple[str, str]]:
     position = 0
     while position < len(fences):
         start, position = fences[position], position + 1
-        if not (opening := _opening(lines[start])):
+        opening = _opening(lines[start])
+        if not opening:
             continue
         indent, fence, language = opening
         ends = [i for i in fences[position : position + FENCES_IN_CODE + 1] if fence in lines[i]]
@@ -86,7 +88,8 @@ def _blocks(text: str, prelude: str) -> Iterator[tuple[str, str]]:
 
 def _opening(line: str) -> tuple[str, str, str] | None:
     """The indent, fence and language. After other text, only a language may follow the fence."""
-    if not (found := _OPENING.fullmatch(line)):
+    found = _OPENING.fullmatch(line)
+    if not found:
         return None
     return found[1] or "", found[2] or found[4], (found[3] or found[5] or "").lower()
 

@@ -126,7 +126,8 @@ def limit_calls() -> None:
 @functools.cache
 def seccomp_filter() -> bytes:
     """An array of struct sock_filter, which refuses every call that is not listed."""
-    if (machine := os.uname().machine) not in _MACHINES:
+    machine = os.uname().machine
+    if machine not in _MACHINES:
         raise OSError(f"there is no sandbox for {machine}")
     column, arch = _MACHINES[machine]
 

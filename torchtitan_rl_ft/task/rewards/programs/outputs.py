@@ -39,7 +39,8 @@ def same_value(value: Any, expected: Any) -> bool:
 def _same_word(word: str, expected: str) -> bool:
     if word == expected:
         return True
-    if not ((stored := _NUMBER.fullmatch(expected)) and _NUMBER.fullmatch(word)):
+    stored = _NUMBER.fullmatch(expected)
+    if not (stored and _NUMBER.fullmatch(word)):
         return False
     with localcontext(Emax=MAX_EMAX):
         error = abs(Decimal(word) - Decimal(expected))

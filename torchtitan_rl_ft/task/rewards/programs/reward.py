@@ -31,7 +31,8 @@ def code(prompt: Prompt, response: Response, fraction: bool = False, **limits: A
         return None
     text = after_thinking(response.open_thought + response.text, prompt.text)
     ended = bool(text.strip()) and response.finish_reason == "stop"
-    if not (source := find_program(text, tests.names, tests.prelude, prompt.text, ended)):
+    source = find_program(text, tests.names, tests.prelude, prompt.text, ended)
+    if not source:
         return 0.0
     if not fraction:
         return float(passes(source, tests, within))

@@ -71,7 +71,8 @@ def serve(connection: socket.socket, setup: Setup) -> NoReturn:
         if folder != PRIVATE_FOLDER:
             os.mkdir(folder, 0o700)
         clock, starter = os.pipe()
-        if not (pid := os.fork()):
+        pid = os.fork()
+        if not pid:
             connection.close()
             os.close(clock)
             _run(setup, files, starter, memory_bytes)
@@ -185,7 +186,8 @@ class _Watch:
         size = 0
         try:
             for file in self._files():
-                if (size := size + FILE_BYTES + file.st_size) > MAX_BYTES:
+                size = size + FILE_BYTES + file.st_size
+                if size > MAX_BYTES:
                     return "files"
         except OSError:  # it has made a folder that cannot be measured
             return "files"
@@ -210,7 +212,8 @@ class _Watch:
                         folders.append(entry.path)
         with contextlib.suppress(OSError), os.scandir(f"/proc/{self._pid}/fd") as entries:
             for entry in entries:
-                if not (file := entry.stat()).st_nlink and "/memfd:" not in os.readlink(entry):
+                file = entry.stat()
+                if not file.st_nlink and "/memfd:" not in os.readlink(entry):
                     yield file
 
 

@@ -195,7 +195,8 @@ class _Runner:
     def ask(self, request: tuple[Any, ...], files: list[IO[bytes]]) -> Any:
         with contextlib.suppress(ConnectionError):
             socket.send_fds(self._connection, [marshal.dumps(request)], [f.fileno() for f in files])
-            if reply := self._connection.recv(4096):
+            reply = self._connection.recv(4096)
+            if reply:
                 return marshal.loads(reply)
         self.process.wait()
         shutil.rmtree(self._folder, ignore_errors=True)
@@ -243,7 +244,8 @@ os.register_at_fork(after_in_child=close_idle)
 
 def _bubblewrap() -> list[str]:
     """The command that hides the user's files on a kernel without Landlock."""
-    if not (bwrap := shutil.which("bwrap")):
+    bwrap = shutil.which("bwrap")
+    if not bwrap:
         raise SandboxFailed("Landlock is not available, and bwrap is not installed")
     options = ["--unshare-all", "--unshare-user", "--cap-drop", "ALL", "--as-pid-1"]
     options += ["--proc", "/proc", "--dev", "/dev", "--tmpfs", PRIVATE_FOLDER]

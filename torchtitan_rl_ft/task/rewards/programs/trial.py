@@ -75,5 +75,6 @@ def sandbox_problem(limits: Limits) -> str:
 
 def require_sandbox(limits: Limits) -> None:
     """Raises ConfigError."""
-    if problem := sandbox_problem(limits):
+    problem = sandbox_problem(limits)
+    if problem:
         raise ConfigError(problem)
