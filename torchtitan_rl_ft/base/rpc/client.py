@@ -103,7 +103,8 @@ class RoleClient:
             with connection.getresponse() as response:
                 if response.status != HTTPStatus.OK:
                     raise _refusal(response.status, response.read())
-                assert response.length is not None
+                if response.length is None:
+                    raise ConnectionError("the response ends in its headers")
                 buffer = np.empty(response.length, np.uint8).data
                 for start in range(0, len(buffer), DOWNLOAD_BYTES):
                     part = buffer[start : start + DOWNLOAD_BYTES]

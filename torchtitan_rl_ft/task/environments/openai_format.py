@@ -348,18 +348,17 @@ def _text(content: Any) -> str:
     """Any other value than text is printed, because an agent may have read it from a reply."""
     if content is None or isinstance(content, str):
         return content or ""
-    parts = content
-    if not isinstance(parts, list):
+    if not isinstance(content, list):
         return _dumps(content)
-    kinds = [str(part.get("type")) if isinstance(part, dict) else "" for part in parts]
+    kinds = [str(part.get("type")) if isinstance(part, dict) else "" for part in content]
     media = [kind for kind in kinds if kind in _MEDIA_PARTS]
     if media:
         raise Refusal("unsupported_content", f"send text, not a part of type {media[0]!r}")
-    if parts and not _TEXT_PARTS.keys() & kinds:
+    if content and not _TEXT_PARTS.keys() & kinds:
         return _dumps(content)
     return "\n".join(
         _text(part.get(_TEXT_PARTS[kind]) if kind in _TEXT_PARTS else part)
-        for part, kind in zip(parts, kinds, strict=True)
+        for part, kind in zip(content, kinds, strict=True)
     )
 
 

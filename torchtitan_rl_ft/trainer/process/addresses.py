@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import sys
 from http import HTTPStatus
-from typing import Any
+from typing import Any, override
 
 from torchtitan_rl_ft.base.exit_codes import ExitCode
 from torchtitan_rl_ft.base.rpc.client import RoleClient, RoleRefused
@@ -72,9 +72,10 @@ class _ExitWhenReplaced(RoleClient):
     """Ends the process, from any thread, once its epoch is revoked. Nothing is saved or cleaned up:
     what this process held now belongs to others."""
 
-    def _request(self, method: str, path: str, deadline_s: float, **kwargs: Any) -> Any:
+    @override
+    def _request(self, *args: Any, **kwargs: Any) -> Any:
         try:
-            return super()._request(method, path, deadline_s, **kwargs)
+            return super()._request(*args, **kwargs)
         except RoleRefused as e:
             if e.status != HTTPStatus.FORBIDDEN:
                 raise
