@@ -150,7 +150,7 @@ def reply(rng, spelling, *, tidy):
         ("bare", "bare", "llama3"),
         ("mistral", "listed", "mistral"),
         ("mistral", "named", "mistral"),
-        ("glm 4.5", "glm 4.5", "glm45"),
+        ("glm 4.5", "glm 4.5", "glm"),
         ("glm 4.7", "glm 4.7", "glm47"),
         ("gemma", "gemma", "gemma4"),
         ("deepseek v3", "deepseek v3", "deepseekv3"),

@@ -73,6 +73,20 @@ def test_a_bad_call_gets_an_error_and_spares_the_next(body, error):
     assert good == CALL
 
 
+@pytest.mark.parametrize(
+    ("gap", "second", "runs"),
+    [
+        *((gap, BARE, True) for gap in ("", " \n", " ; ", ";<|python_tag|> ")),
+        *((gap, BARE, False) for gap in (";;", ", ", " and <|python_tag|>")),
+        (";", '{"name": "f"}', True),
+        ("\n", '{"name": "f"}', False),
+    ],
+)
+def test_a_second_bare_call_runs_only_where_sglang_would_read_it(gap, second, runs):
+    calls = parse_reply(f"<|python_tag|>{BARE}{gap}{second}", "bare", ["f"], 2)["tool_calls"]
+    assert len(calls) == 2 and ("error" not in calls[1]) == runs
+
+
 @pytest.mark.parametrize("text", [BARE[:-1], BARE.replace('"f"', '"g"'), "<|python_tag|>print(1)"])
 def test_a_bad_bare_call_gets_an_error(text):
     (call,) = parse_reply(text, "bare", ["f"], 2)["tool_calls"]

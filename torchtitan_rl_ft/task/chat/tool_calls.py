@@ -38,6 +38,8 @@ _NAMED = re.compile(r"([^\[]*)(?:\[CALL_ID\](\w*))?\[ARGS\]")
 _BARE_VALUE = re.compile(r'["\[\d-]|true|false|null|NaN|Infinity')
 _BARE_START = re.compile(r"""[\s;,]*(?=\{\s*["'](name|parameters|type": ?"function)["'])""")
 _BARE_NEXT = re.compile(r"[\s;,]*(?:<\|python_tag\|>)?(?=\{)")
+_BARE_GAP = re.compile(r"\s*(?:;\s*)?(?:<\|python_tag\|>\s*)*")
+_ONLY_CALLS = 'Reply with only the JSON of the calls, separated by ";".'
 _CALL_END = re.compile(rf"{END_CALL}|(?={CALL}|{_THINKING})|\Z")
 _SPACE = re.compile(r"\s*")
 _JSON = json.JSONDecoder()
@@ -59,15 +61,17 @@ def parse_reply(
     next_tag = re.compile("|".join(map(re.escape, [*thinking.tags, *_openings(form)])))
     for _ in range(max_calls + _SPARE_TAGS):
         if form == "bare" and calls and (start := _BARE_NEXT.match(text, at)):
-            call, at = _read_bare(text, start.end(), at + 1)
+            call, at = _read_bare(text, start.end(), at)
             calls.append(call)
             continue
         if form == "bare" and not content.strip() and (start := _BARE_START.match(text, at)):
-            call, end = _read_bare(text, start.end(), start.end() if thoughts else 0)
+            call, end = _read_bare(text, start.end(), None)
             # Other JSON with a name is an answer.
             if ("error" not in call and call["function"]["name"] in tools) or re.search(
                 "parameters|arguments", text[at:end]
             ):
+                if start.end() and not thoughts:  # SGLang needs it at the very start
+                    call.setdefault("error", _ONLY_CALLS)
                 calls.append(call)
                 at = end
                 continue
@@ -87,7 +91,7 @@ def parse_reply(
             call, at = _read_between_tokens(text, tag.start(), form, schemas or {})
             calls.append(call)
         elif form == "bare":
-            call, at = _read_bare(text, tag.end(), at + 1 if calls else tag.end())
+            call, at = _read_bare(text, tag.end(), at if calls else None)
             calls.append(call)
         elif form == "tagged":
             call, at = _read_tagged(text, tag.end())
@@ -204,20 +208,21 @@ def _read_body(body: str, form: TokenForm, schemas: Mapping[str, Any]) -> Call |
     return None if parts["json"][end:].strip() else _checked(parts["name"], arguments) | own
 
 
-def _read_bare(text: str, start: int, expected: int) -> tuple[Call, int]:
-    """SGLang looks at `expected`: the start of the reply, the end of the first tag, or one
-    character after a call. Except at the start, it then searches for the usual spelling."""
+def _read_bare(text: str, start: int, after: int | None) -> tuple[Call, int]:
+    """Read a call in Llama's form. `after` is the end of the call before it, or None if the call
+    is the first one. SGLang stops reading at anything but a separator between two calls."""
     start = _span(_SPACE, text, start)[1]
     call, end = _read_json(text, start)
-    # While it searches, it prefers Python's syntax, in which these escapes mean something else.
-    usual = text.startswith('{"name":', start) and not re.search(r"\\(/|u[dD])", text[start:end])
-    found = start == expected or (0 < expected < start and usual)
-    # It also takes any later JSON for a call, and fails if that is no object.
+    found = text.find(_PYTHON_TAG) < start  # SGLang skips all text before the first tag
+    if after is not None:
+        gap = text[after:start]
+        has_arguments = re.search('"(parameters|arguments)"', text[start:end])
+        found = found and _BARE_GAP.fullmatch(gap) and (gap.strip() or has_arguments)
     stray = _BARE_VALUE.match(text, end + 1) or (
         "{" in text[end:] and not _BARE_NEXT.match(text, end)
     )
-    if not found or stray or text.find(_PYTHON_TAG) > start:
-        call.setdefault("error", 'Reply with only the JSON of the calls, separated by ";".')
+    if not found or stray:
+        call.setdefault("error", _ONLY_CALLS)
     return call, end
 
 
