@@ -63,5 +63,7 @@ async def test_an_evaluation_counts_episodes(tmp_path):
 async def test_a_group_that_the_journal_cannot_hold_stops_the_job(tmp_path, monkeypatch):
     monkeypatch.setattr(group_pool, "MAX_GROUP_BYTES", 100)
     async with agent_job(tmp_path).running() as host:
-        with pytest.raises(group_pool.RolloutStalled, match=r"in 6 rows.*environment\.max_turns"):
+        with pytest.raises(
+            group_pool.RolloutStalled, match=r"in 6 sequences.*environment\.max_turns"
+        ):
             await host.task

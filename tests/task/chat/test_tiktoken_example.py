@@ -52,7 +52,7 @@ def convert(folder):
 @pytest.mark.timeout(200)
 def test_the_job_and_sglang_get_the_tokens_of_tiktoken(folder):
     import tiktoken
-    from sglang.srt.utils.hf_transformers_utils import get_tokenizer
+    from sglang.srt.hf_transformers.tokenizer import get_tokenizer
 
     convert(folder)
     original = tiktoken.Encoding(
