@@ -33,14 +33,14 @@ _UNUSED = (
     "fused_qkvzba_split_reshape_cat_contiguous_cpu",
     "fused_sigmoid_mul_cpu",
 )
-# It also imports Mamba 2's kernels, which `sgl_kernel` lacks and Qwen does not call.
-_MAMBA_2 = ("mamba_chunk_scan_combined_cpu", "selective_state_update_cpu")
+# It also imports kernels of other linear attentions, which `sgl_kernel` lacks and Qwen never calls.
+_OTHER_MODELS = ("mamba_chunk_scan_combined_cpu", "selective_state_update_cpu", "chunk_kda_cpu")
 
 
 def declare_operators() -> None:
     """Let SGLang import Qwen3.5, which the processor of Qwen's other vision models also does."""
     mamba = importlib.import_module("sgl_kernel.mamba")
-    for name in _MAMBA_2:
+    for name in _OTHER_MODELS:
         vars(mamba).setdefault(name, None)
     for name in _UNUSED:
         setattr(torch.ops.sgl_kernel, name, None)
