@@ -70,6 +70,8 @@ LEARNING = Question(
         Section(
             "With and without kills", learning.with_and_without_kills, ("accuracy_under_faults",)
         ),
+        Section("Corrections for the engine", learning.corrections, ("corrections",)),
+        Section("Replayed routes", learning.routing_gap, ("routing_gap",)),
     ),
 )
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from benchmarks.accuracy_under_faults.comparison import CALM, KILLED, arm
 from benchmarks.common.learning.record import Run, stored_runs
+from benchmarks.corrections.__main__ import AGE, rewards
 from benchmarks.sections.result import Result
 from benchmarks.sections.text import count, markdown_table, span
 
@@ -55,3 +56,39 @@ def with_and_without_kills(r: Result) -> list[str]:
 
 def _accuracy(run: Run) -> str:
     return f"{100 * run.evaluations[-1].accuracy:.0f} %"
+
+
+def corrections(r: Result) -> list[str]:
+    runs = stored_runs(r.figures)
+    rows = []
+    for case, label in (("top_p", "`rollout.top_p = 0.8`"), ("old", "old samples")):
+        without, corrected = (rewards(runs, f"{case}/{side}") for side in ("without", "with"))
+        low, high = r.aims[f"{case}_gain"]["interval"]
+        gain = f"{r.value(f'{case}_gain'):+.3f} ({low:+.3f} to {high:+.3f})"
+        cells = (", ".join(f"{x:.3f}" for x in side.values()) for side in (without, corrected))
+        rows.append((label, *cells, gain))
+    old = [run for name, run in runs.items() if name.startswith("old/")]
+    younger = sum(any((step.age or 0) < AGE for step in run.steps[AGE:]) for run in old)
+    head = "case", "each seed, without the correction", "with it", "mean gain (95 % interval)"
+    return [
+        f"""SmolLM2-135M trains with and without [two corrections](docs/reference/corrections.md),
+        on the same seeds. The table has the mean reward of four responses to each of 50 held-out
+        prompts. The runs with `top_p` have 10 steps, and those without its correction use an
+        earlier commit. The runs with old samples have 18 steps, and differ in
+        `rl.score_centering`. Their samples grow older by one step at a time, up to {AGE}.""",
+        markdown_table(head, rows),
+        f"""In {younger} of the {len(old)} runs with old samples, the age began again at 0 on the
+        way. A job generates its samples again if their [log-prob
+        gap](docs/reference/silent-faults.md#a-wrong-engine) exceeds 1. Runs this short cannot show
+        the collapse that the corrections are meant to prevent.""",
+    ]
+
+
+def routing_gap(r: Result) -> list[str]:
+    means, steps = r.figures["means"], len(r.figures["gaps"]["with"])
+    return [
+        f"""A small random Qwen3-MoE trains in bfloat16, in which the engine and the trainer choose
+        other experts for some tokens. [Replaying](docs/reference/moe.md) the engine's choice
+        changes the mean absolute difference of their log-probs from {means["without"]:.3f} to
+        {means["with"]:.3f}, over {count(steps, "step")}."""
+    ]
