@@ -8,7 +8,7 @@ each of 50 held-out prompts, after the last step. Further arguments go to the jo
 
 `top_p` samples with rollout.top_p = 0.8. No key turns that correction off, so the runs without it
 use CHECKOUT, which must be from before the correction, such as release 0.6.0. `old` trains on
-samples that are eight steps old, with and without rl.score_centering. Its trainer waits for
+samples that are up to eight steps old, with and without rl.score_centering. Its trainer waits for
 rollout, so the samples' age does not depend on the machine.
 
 The aim is that a correction costs no reward, on average over the seeds.

@@ -77,14 +77,21 @@ def test_a_bad_call_gets_an_error_and_spares_the_next(body, error):
     ("gap", "second", "runs"),
     [
         *((gap, BARE, True) for gap in ("", " \n", " ; ", ";<|python_tag|> ")),
-        *((gap, BARE, False) for gap in (";;", ", ", " and <|python_tag|>")),
+        *((gap, BARE, False) for gap in (";;", ", ", ";\xa0", " and <|python_tag|>")),
         (";", '{"name": "f"}', True),
         ("\n", '{"name": "f"}', False),
+        ("\n", '{"name": "f", "id": "arguments"}', False),
     ],
 )
 def test_a_second_bare_call_runs_only_where_sglang_would_read_it(gap, second, runs):
     calls = parse_reply(f"<|python_tag|>{BARE}{gap}{second}", "bare", ["f"], 2)["tool_calls"]
     assert len(calls) == 2 and ("error" not in calls[1]) == runs
+
+
+@pytest.mark.parametrize("start", [f"{BARE},{BARE}", f" {BARE}", f"<|python_tag|>\xa0{BARE}"])
+def test_no_bare_call_runs_after_one_at_which_sglang_stops(start):
+    calls = parse_reply(f"{start};{BARE}", "bare", ["f"], 3)["tool_calls"]
+    assert "error" in calls[-2] and "error" in calls[-1]
 
 
 @pytest.mark.parametrize("text", [BARE[:-1], BARE.replace('"f"', '"g"'), "<|python_tag|>print(1)"])

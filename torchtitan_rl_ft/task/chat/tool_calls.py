@@ -10,6 +10,7 @@ import json
 import math
 import re
 from collections.abc import Collection, Mapping
+from itertools import pairwise
 from typing import Any, Literal
 
 from torchtitan_rl_ft.base.limits import MAX_CALL_DEPTH
@@ -38,7 +39,7 @@ _NAMED = re.compile(r"([^\[]*)(?:\[CALL_ID\](\w*))?\[ARGS\]")
 _BARE_VALUE = re.compile(r'["\[\d-]|true|false|null|NaN|Infinity')
 _BARE_START = re.compile(r"""[\s;,]*(?=\{\s*["'](name|parameters|type": ?"function)["'])""")
 _BARE_NEXT = re.compile(r"[\s;,]*(?:<\|python_tag\|>)?(?=\{)")
-_BARE_GAP = re.compile(r"\s*(?:;\s*)?(?:<\|python_tag\|>\s*)*")
+_BARE_GAP = re.compile(r"[ \t\n\r]*(?:;[ \t\n\r]*)?(?:<\|python_tag\|>[ \t\n\r]*)*")
 _ONLY_CALLS = 'Reply with only the JSON of the calls, separated by ";".'
 _CALL_END = re.compile(rf"{END_CALL}|(?={CALL}|{_THINKING})|\Z")
 _SPACE = re.compile(r"\s*")
@@ -103,6 +104,9 @@ def parse_reply(
             found, at = _read_mistral(text, tag.end(), loose=form != "mistral")
             calls += found[: max_calls + _SPARE_TAGS]
     content += text[at:]
+    for earlier, call in pairwise(calls if form == "bare" else ()):
+        if "error" in earlier:  # SGLang may have stopped there
+            call.setdefault("error", _ONLY_CALLS)
     for call in calls:
         name = call["function"]["name"]
         if name not in tools and "error" not in call:
@@ -211,13 +215,13 @@ def _read_body(body: str, form: TokenForm, schemas: Mapping[str, Any]) -> Call |
 def _read_bare(text: str, start: int, after: int | None) -> tuple[Call, int]:
     """Read a call in Llama's form. `after` is the end of the call before it, or None if the call
     is the first one. SGLang stops reading at anything but a separator between two calls."""
-    start = _span(_SPACE, text, start)[1]
-    call, end = _read_json(text, start)
-    found = text.find(_PYTHON_TAG) < start  # SGLang skips all text before the first tag
-    if after is not None:
-        gap = text[after:start]
-        has_arguments = re.search('"(parameters|arguments)"', text[start:end])
-        found = found and _BARE_GAP.fullmatch(gap) and (gap.strip() or has_arguments)
+    brace = _span(_SPACE, text, start)[1]
+    call, end = _read_json(text, brace)
+    gap = text[start if after is None else after : brace]
+    # SGLang skips all text before the first tag.
+    found = text.find(_PYTHON_TAG) < brace and _BARE_GAP.fullmatch(gap)
+    if after is not None and not gap.strip() and "error" not in call:
+        found = found and _decode(text, brace)[0].keys() & {"parameters", "arguments"}
     stray = _BARE_VALUE.match(text, end + 1) or (
         "{" in text[end:] and not _BARE_NEXT.match(text, end)
     )
