@@ -36,7 +36,6 @@ _THINKING = "|".join(map(re.escape, _ANY_MODEL.tags))
 _PYTHON_TAG, _CALLS = "<|python_tag|>", "[TOOL_CALLS]"
 _OPENING = {None: THINK, "tagged": CALL, "xml": CALL, "bare": _PYTHON_TAG}
 _NAMED = re.compile(r"([^\[]*)(?:\[CALL_ID\](\w*))?\[ARGS\]")
-_BARE_VALUE = re.compile(r'["\[\d-]|true|false|null|NaN|Infinity')
 _BARE_START = re.compile(r"""[\s;,]*(?=\{\s*["'](name|parameters|type": ?"function)["'])""")
 _BARE_NEXT = re.compile(r"[\s;,]*(?:<\|python_tag\|>)?(?=\{)")
 _BARE_GAP = re.compile(r"[ \t\n\r]*(?:;[ \t\n\r]*)?(?:<\|python_tag\|>[ \t\n\r]*)*")
@@ -222,10 +221,7 @@ def _read_bare(text: str, start: int, after: int | None) -> tuple[Call, int]:
     found = text.find(_PYTHON_TAG) < brace and _BARE_GAP.fullmatch(gap)
     if after is not None and not gap.strip() and "error" not in call:
         found = found and _decode(text, brace)[0].keys() & {"parameters", "arguments"}
-    stray = _BARE_VALUE.match(text, end + 1) or (
-        "{" in text[end:] and not _BARE_NEXT.match(text, end)
-    )
-    if not found or stray:
+    if not found:
         call.setdefault("error", _ONLY_CALLS)
     return call, end
 
