@@ -22,6 +22,7 @@ LAYERS = f"{COMPILE} --compile.components=model"
 WITHOUT_GRADIENTS = "--rl.kl_coef=0.01 --rl.updates_per_batch=2"
 REPLAY = "--rl.updates_per_batch=2 --rl.routing_replay=true"
 RECOMPUTED = "--activation_checkpoint.mode=full"
+TAKING_TURNS = "--rollout.offload=true"  # on so large a GPU, both sides would stay
 SCALES = (1, 0.001, 0.04, 0.11, 0.3, 0.8)
 
 
@@ -70,7 +71,7 @@ def test_attention_compiles_once_and_allocates_what_its_stand_in_does(trace, cas
         (varied(f"qwen3-0.6b:2 {FULL} {COMPILE}", sm=89), 2),
         (varied(f"qwen3-4b:2 {LORA} {COMPILE} {WITHOUT_GRADIENTS} --rl.loss=gspo"), 4),
         (varied(f"{SHARDED} {LAYERS} --rl.kl_coef=0.01 {SPLIT}"), 2),
-        (varied(f"qwen3-30b-a3b:2 1 80 {LAYERS} {REPLAY} {RECOMPUTED}", sm=80), 2),
+        (varied(f"qwen3-30b-a3b:2 1 80 {LAYERS} {REPLAY} {RECOMPUTED} {TAKING_TURNS}", sm=80), 2),
         # Its heads of size 256 do not fit the default kernel on these GPUs.
         (varied(f"{QWEN3_5} {LAYERS}", sm=89), 4),
         (varied(f"{QWEN3_5} --debug.deterministic=true", sm=120), 1),
